@@ -35,6 +35,11 @@ pub struct Method {
 }
 
 impl Requirement {
+    /// Returns whether read access is enough, so that the call changes nothing.
+    pub fn is_read(self) -> bool {
+        matches!(self, Self::NamespaceRead | Self::ClusterRead)
+    }
+
     /// Returns the permission to ask the authorizer for, or `None` if the authorizer is not asked.
     pub fn permission(self) -> Option<Permission> {
         let (scope, access) = match self {

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use bristlecone_base::live_charts::CallRecord;
 use bristlecone_base::memory::{self, CallMemory, Priority};
+use bristlecone_base::node_health::quorum;
 use bristlecone_base::prometheus;
 use bristlecone_engine::routing;
 use bristlecone_machine::reply::{code, plain};
@@ -230,7 +231,10 @@ impl AdmittedCall {
             frontend.admit_to_node()?;
         }
         let is_cli = call.is_cli();
-        let adapt = |rejection| if is_cli { final_if_quorum_lost(&frontend, rejection) } else { rejection };
+        let adapt = |rejection| {
+            let rejection = if rpc.requirement.is_read() { quorum::for_read(rejection) } else { rejection };
+            if is_cli { final_if_quorum_lost(&frontend, rejection) } else { rejection }
+        };
         if hold::applies(&frontend, rpc) {
             Box::pin(hold::check(&frontend, rpc.while_held, &call, is_cli)).await.map_err(adapt)?;
         }

@@ -58,7 +58,11 @@ macro_rules! admin_rpcs {
                 let _caller = request.extensions().get::<Arc<Caller>>().cloned();
                 authorize_namespace(_caller.clone(), &ids).await?;
                 let _arguments = begin(request, ids).await?;
-                let response = admin_service::$handler(self, $(_arguments.$argument),*).await.map_err(status::of)?;
+                let mut outcome = admin_service::$handler(self, $(_arguments.$argument),*).await;
+                if Requirement::$requirement.is_read() {
+                    outcome = outcome.map_err(bristlecone_base::node_health::quorum::for_read);
+                }
+                let response = outcome.map_err(status::of)?;
                 $(if let (Some(caller), Some(id)) = (_caller, $created(&response)) {
                     caller.note("id", id);
                 })?

@@ -14,6 +14,8 @@ use tokio::sync::watch;
 
 /// A replica that lacks more entries is far behind. A busy shard commits about this many per second.
 const LAG_ENTRIES_MAX: u64 = 1_000;
+/// The end of the error for a lost quorum.
+const OPEN_OUTCOME: &str = ". A change that was in progress may still take effect";
 
 /// The voters of one group, split by whether they can take part in a quorum now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,8 +87,8 @@ impl LostQuorums {
             Some(description) => Err(reply::plain(
                 reply::code::UNAVAILABLE,
                 format!(
-                    "{description}; start the nodes that are down, or use another node if this one is cut off. A \
-                     change that was in progress may still take effect"
+                    "{description}; start the nodes that are down, or use another node if this one is cut \
+                     off{OPEN_OUTCOME}"
                 ),
             )),
         }
@@ -108,6 +110,14 @@ impl LostQuorums {
             let _ = changes.changed().await;
         }
     }
+}
+
+/// Adapts the error of [`LostQuorums::check`] to a call that changes nothing. Other errors stay as they are.
+pub fn for_read(mut rejection: Rejection) -> Rejection {
+    if rejection.message.ends_with(OPEN_OUTCOME) {
+        rejection.message.truncate(rejection.message.len() - OPEN_OUTCOME.len());
+    }
+    rejection
 }
 
 /// Returns whether a replica whose log ends at index `held` lacks many of the `leader`'s entries, or needs a snapshot.
@@ -154,6 +164,16 @@ mod tests {
         let status = GroupStatus { voters: vec![1, 2, 3], suspended: vec![2], ..GroupStatus::default() };
         let expected = Redundancy { live: vec![1, 3], down: vec![2], failures_tolerated: Some(0) };
         assert_eq!(Redundancy::of_group(&status, |_| true), expected);
+    }
+
+    #[test]
+    fn only_a_change_is_told_that_it_may_still_take_effect() {
+        let lost = LostQuorums::default();
+        lost.set([(2, "quorum lost: 2".to_string())].into());
+        let rejection = lost.check(2).unwrap_err();
+        assert!(rejection.message.ends_with("may still take effect"));
+        let of_read = for_read(rejection);
+        assert!(of_read.message.ends_with("is cut off") && lost.is_cause_of(&of_read), "{of_read:?}");
     }
 
     #[tokio::test]

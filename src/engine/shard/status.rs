@@ -187,10 +187,10 @@ impl Monitor {
         }
         if progress.has_actor {
             let stuck = progress.iteration_began.map(|at| at.elapsed()).filter(|time| *time > ITERATION_MAX)?;
-            return Some(format!("its actor has made no progress for {} s", stuck.as_secs()));
+            return Some(format!("its leader has made no progress for {} s", stuck.as_secs()));
         }
         let waited = progress.no_actor_since.get_or_insert_with(Instant::now).elapsed();
-        (waited > NO_ACTOR_MAX).then(|| format!("its leader has had no actor for {} s", waited.as_secs()))
+        (waited > NO_ACTOR_MAX).then(|| format!("its leader has not served it for {} s", waited.as_secs()))
     }
 }
 
@@ -228,12 +228,12 @@ mod tests {
         let monitor = Monitor::default();
         assert_eq!(monitor.problem(true), None);
         advance(Duration::from_secs(3)).await;
-        assert_eq!(monitor.problem(true).as_deref(), Some("its leader has had no actor for 3 s"));
+        assert_eq!(monitor.problem(true).as_deref(), Some("its leader has not served it for 3 s"));
         assert_eq!(monitor.problem(false), None);
         monitor.epoch_began();
         monitor.iteration_began();
         advance(Duration::from_secs(6)).await;
-        assert_eq!(monitor.problem(true).as_deref(), Some("its actor has made no progress for 6 s"));
+        assert_eq!(monitor.problem(true).as_deref(), Some("its leader has made no progress for 6 s"));
         monitor.idle();
         advance(Duration::from_secs(60)).await;
         assert_eq!(monitor.problem(true), None);
