@@ -57,8 +57,11 @@ export function activity(cluster, timeline, { range, cursor }, choose) {
   const start = end - range.ms;
   const points = timeline.points.filter(({ at }) => at >= start && at <= end);
   const axis = { start, end, tickMs: range.tickMs, points, cursor, oncursor: (at) => choose({ cursor: at }) };
-  const joined = cluster.nodes.map(({ nodeId, member }) => [nodeId, timeMs(member.joined) ?? 0]);
-  const isPartial = (point) => joined.some(([id, since]) => !point.nodes[id] && since < point.at);
+  // A restart discards a node's samples, so the time before its first one does not show that it was down.
+  const firstSampleAt = (id) => timeline.points.find((point) => point.nodes[id])?.at;
+  const expected = cluster.nodes.map(({ nodeId, member }) =>
+    [nodeId, firstSampleAt(nodeId) ?? timeMs(member.joined) ?? 0]);
+  const isPartial = (point) => expected.some(([id, since]) => !point.nodes[id] && since < point.at);
   const onselect = (id) => choose({ range: RANGES.find((option) => option.id === id) });
   return [
     h('div', { class: 'row' }, h('h2', { class: 'grow' }, 'Activity'),
