@@ -126,7 +126,13 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
         }
         Some(Step::SetVoters(voters)) => {
             tracing::info!(group = group.id(), ?voters, "changing the voters");
+            let is_home = |node: u64| placement::is_home(&ctx.meta.view(), node);
+            let stands_in = !is_home(ctx.me) && voters.iter().any(|node| is_home(*node));
             group.change_voters(voters).await?;
+            if stands_in {
+                // This node led only to replace the voter in the preferred region, so it need not serve a tenure.
+                *since = since.checked_sub(TENURE_MIN).unwrap_or(*since);
+            }
         }
         Some(Step::TransferTo(peer)) => {
             if !situation.must_not_lead {
