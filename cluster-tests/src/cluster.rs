@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{anyhow, bail, ensure};
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{
-    ClusterStatusRequest, ClusterStatusResponse, PlanRebalanceRequest, SplitShardRequest, rebalance_step,
+    ClusterStatusRequest, ClusterStatusResponse, PlanRebalanceRequest, PlanRebalanceResponse, SplitShardRequest,
+    rebalance_step,
 };
 use bristlecone_proto::record::Shard;
 use bristlecone_proto::record::member::State;
@@ -181,6 +182,17 @@ impl Cluster {
         cluster
     }
 
+    /// Creates a local node for each value of `--locality`, without starting them. Those after the third count as
+    /// forgotten, so that [`Cluster::add`] starts them in order.
+    pub fn located(name: &str, localities: &[&str]) -> Self {
+        let mut cluster = Self::unstarted(name, localities.len());
+        for (node, locality) in cluster.nodes.iter_mut().zip(localities) {
+            node.flags.push(format!("--locality={locality}"));
+        }
+        cluster.forgotten.extend((4..=localities.len()).rev());
+        cluster
+    }
+
     fn next_start_mode(&self) -> StartMode {
         let seeds: Vec<String> = self.nodes.iter().map(|node| node.location.internal.clone()).collect();
         if seeds.is_empty() { StartMode::Bootstrap } else { StartMode::Join { seeds } }
@@ -262,6 +274,20 @@ impl Cluster {
         bail!("no node responded: {}", failures.join("; "))
     }
 
+    /// Waits until a node responds, and returns its status of the cluster.
+    pub async fn wait_status(&self) -> ClusterStatusResponse {
+        until("the cluster status", RECOVERY_TIMEOUT, || self.status()).await
+    }
+
+    /// Returns the dry run of automatic placement.
+    ///
+    /// # Errors
+    /// Fails if the first node does not respond.
+    pub async fn dry_run(&self) -> anyhow::Result<PlanRebalanceResponse> {
+        let mut admin = AdminServiceClient::new(connect(&self.address(self.numbers()[0])).await?);
+        Ok(admin.plan_rebalance(PlanRebalanceRequest {}).await?.into_inner())
+    }
+
     /// Waits until every running node is a ready member, every shard is fully replicated, and leaders are balanced.
     ///
     /// # Panics
@@ -328,8 +354,7 @@ impl Cluster {
     /// # Errors
     /// Fails if it has, or if the first node does not respond.
     pub async fn check_no_step_left(&self) -> anyhow::Result<()> {
-        let mut admin = AdminServiceClient::new(connect(&self.address(self.numbers()[0])).await?);
-        let mut steps = admin.plan_rebalance(PlanRebalanceRequest {}).await?.into_inner().steps;
+        let mut steps = self.dry_run().await?.steps;
         let sized_for = self.status().await?.cluster.map_or(0, |cluster| cluster.sized_for_nodes).max(3);
         let has_spare_node = self.numbers().len() == sized_for as usize + 1;
         steps.retain(|step| step.is_in_progress || !has_spare_node);
@@ -355,8 +380,7 @@ impl Cluster {
 
     /// Returns the node id that the cluster assigned to a node.
     pub async fn id_of(&self, number: usize) -> u64 {
-        let status = until("the cluster status", RECOVERY_TIMEOUT, || self.status()).await;
-        self.id_in_status(&status, number)
+        self.id_in_status(&self.wait_status().await, number)
     }
 
     /// Looks up a node's id in `status` by its API address.
@@ -383,23 +407,12 @@ impl Cluster {
 
     /// Splits a shard once, and returns the parent and the child. It waits for a move or a backup that is in the way.
     pub async fn split(&self, group_id: u64) -> (Shard, Shard) {
-        let generation = until("the shard", RECOVERY_TIMEOUT, || async {
+        let shard = until("the shard", RECOVERY_TIMEOUT, || async {
             let shard = self.status().await?.shards.into_iter().find(|shard| shard.group_id == group_id);
-            shard.map(|shard| shard.generation).ok_or_else(|| anyhow!("there is no shard {group_id}"))
-        });
-        let request = SplitShardRequest { group_id, generation: Some(generation.await) };
-        until("a split", RECOVERY_TIMEOUT, || async {
-            let mut failure = anyhow!("no node accepts connections");
-            for address in self.addresses() {
-                let Ok(channel) = connect(&address).await else { continue };
-                match AdminServiceClient::new(channel).split_shard(request).await.map(tonic::Response::into_inner) {
-                    Ok(halves) => return halves.parent.zip(halves.child).ok_or_else(|| anyhow!("a half is missing")),
-                    Err(status) => failure = status.into(),
-                }
-            }
-            Err(failure)
+            shard.ok_or_else(|| anyhow!("there is no shard {group_id}"))
         })
-        .await
+        .await;
+        split_through(&self.addresses(), &shard, RECOVERY_TIMEOUT).await
     }
 
     /// Runs `bristlecone cluster …` against a node.
@@ -450,6 +463,24 @@ pub async fn fetch_status(address: &str) -> anyhow::Result<ClusterStatusResponse
 pub async fn connect(address: &str) -> anyhow::Result<Channel> {
     let endpoint = secure::endpoint(address)?;
     Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT).connect().await?)
+}
+
+/// Splits this generation of `shard` through any of `addresses`, and returns the parent and the child. Panics if that
+/// takes longer than `time`.
+pub async fn split_through(addresses: &[String], shard: &Shard, time: Duration) -> (Shard, Shard) {
+    let request = SplitShardRequest { group_id: shard.group_id, generation: Some(shard.generation) };
+    until("a split", time, || async {
+        let mut failure = anyhow!("no node accepts connections");
+        for address in addresses {
+            let Ok(channel) = connect(address).await else { continue };
+            match AdminServiceClient::new(channel).split_shard(request).await.map(tonic::Response::into_inner) {
+                Ok(halves) => return halves.parent.zip(halves.child).ok_or_else(|| anyhow!("a half is missing")),
+                Err(status) => failure = status.into(),
+            }
+        }
+        Err(failure)
+    })
+    .await
 }
 
 /// Returns a group's leader and its view of the group. If several nodes claim to lead, the highest term wins.

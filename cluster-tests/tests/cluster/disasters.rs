@@ -10,13 +10,13 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
-use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_cluster_tests::{Cluster, Node};
 
-use crate::{assert_success, stdout};
+use crate::pages::Page;
+use crate::{assert_success, stdout, wait_output};
 
-const PAGE: &str = include_str!("../../../docs/operate/disaster-recovery.md");
+const PAGE: Page<Step> = Page { text: include_str!("../../../docs/operate/disaster-recovery.md"), parse: steps };
 /// The sections that have commands. A test runs all commands of each.
 const SECTIONS: [&str; 8] = [
     "One disk is lost",
@@ -44,18 +44,15 @@ struct Operator {
 
 #[test]
 fn every_section_with_commands_is_tested() {
-    let titles = PAGE.lines().filter_map(|line| line.strip_prefix("## "));
-    assert_eq!(titles.filter(|title| !steps(title).is_empty()).collect::<Vec<_>>(), SECTIONS);
+    assert_eq!(PAGE.titles(), SECTIONS);
 }
 
-/// Returns the steps of a section. Fails unless the caller expects all of them.
 fn section<const N: usize>(title: &str) -> [Step; N] {
     assert!(SECTIONS.contains(&title));
-    steps(title).try_into().unwrap_or_else(|steps| panic!("the test does not run all of {steps:#?}"))
+    PAGE.section(title)
 }
 
-fn steps(title: &str) -> Vec<Step> {
-    let text = PAGE.split("\n## ").find(|text| text.lines().next() == Some(title)).expect("the section exists");
+fn steps(text: &'static str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for block in text.split("```").skip(1).step_by(2) {
         let mut lines: VecDeque<&str> = block.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
@@ -107,11 +104,8 @@ impl Operator {
 
     /// Repeats a step that calls the cluster until it succeeds.
     async fn repeat(&self, step: &Step) {
-        let output = until(&step.script, RECOVERY_TIMEOUT, || async {
-            let output = self.output(&step.script);
-            if output.status.success() { Ok(stdout(&output)) } else { Err(output) }
-        });
-        step.assert_shown(&output.await);
+        let output = wait_output(|| self.output(&step.script), &step.script, "").await;
+        step.assert_shown(&stdout(&output));
     }
 
     /// Runs a step that starts a node. The node's usual flags come from the environment.

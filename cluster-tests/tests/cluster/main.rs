@@ -37,6 +37,7 @@ mod nexus_failover;
 mod node_tls;
 mod object_stores;
 mod operations;
+mod pages;
 mod placement;
 mod quarantine;
 mod redundancy;
@@ -78,9 +79,14 @@ async fn status_with_leaders(cluster: &Cluster) -> ClusterStatusResponse {
 
 /// Retries a read-only `bristlecone cluster` command until it succeeds, and returns its output.
 async fn wait_cli_success(cluster: &Cluster, number: usize, arguments: &[&str]) -> Output {
-    until(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
-        let output = cluster.cli(number, arguments);
-        if output.status.success() { Ok(output) } else { Err(output) }
+    wait_output(|| cluster.cli(number, arguments), &arguments.join(" "), "").await
+}
+
+/// Repeats `run` until it succeeds and prints `expected`, and returns its output.
+async fn wait_output(run: impl Fn() -> Output, what: &str, expected: &str) -> Output {
+    until(what, RECOVERY_TIMEOUT, || async {
+        let output = run();
+        if output.status.success() && stdout(&output).contains(expected) { Ok(output) } else { Err(output) }
     })
     .await
 }
@@ -98,8 +104,13 @@ async fn wait_cli_done(cluster: &Cluster, number: usize, arguments: &[&str], rep
 /// Retries a `bristlecone cluster` command until it fails with `message`. Other errors, which an election can cause,
 /// are retried. The command must never succeed.
 async fn wait_cli_error(cluster: &Cluster, number: usize, arguments: &[&str], message: &str) {
+    wait_error(|| cluster.cli(number, arguments), message).await;
+}
+
+/// Like [`wait_cli_error`], for any command.
+async fn wait_error(run: impl Fn() -> Output, message: &str) {
     until(message, RECOVERY_TIMEOUT, || async {
-        let output = cluster.cli(number, arguments);
+        let output = run();
         assert_eq!(output.status.code(), Some(1), "{output:?}");
         if stderr(&output).contains(message) { Ok(()) } else { Err(output) }
     })

@@ -3,11 +3,11 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::backup::{self, Backups};
 use bristlecone_cluster_tests::cluster::connect;
 use bristlecone_cluster_tests::mode::{is_full, skip};
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::{Cluster, ObjectStore};
 use bristlecone_proto::admin::BackupStatusRequest;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use tokio::time::Instant;
@@ -29,9 +29,8 @@ async fn distant_regions_are_stable_and_one_can_be_lost() {
         cluster.node(number).flags.push(format!("--locality=region=r{number}"));
     }
     let distance = cluster.network().make_lossy(0.0, 0.0, DELAY_MS).unwrap_or_else(|error| skip(error));
-    let dir = cluster.node(1).dir.with_file_name("backups");
-    std::fs::create_dir(&dir).expect("writable");
-    let backups = Backups { uri: format!("file://{}", dir.display()), key_file: None, environment: Vec::new() };
+    let store = ObjectStore::directory();
+    let backups = Backups::in_store(&store);
     let mut harness = Harness::start_with("regions", cluster).await;
     backups.schedule(&harness.cluster, &["--continuous"]).await;
     backup::wait_current(&harness.cluster).await;

@@ -4,11 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::backup;
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect};
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, split_through};
 use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_proto::admin::SplitShardRequest;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::record::Shard;
 
 use super::watchers::Watchers;
@@ -48,7 +46,7 @@ pub fn zone_of(number: usize) -> usize {
 impl Soak {
     /// Adds six nodes, and kills the leader of the first shard that is seen to split.
     async fn grow_with_kill(&mut self) {
-        let before = self.shards().await;
+        let before = self.cluster.wait_status().await.shards;
         let new: Vec<usize> = (NODES_MIN..NODES).map(|_| self.cluster.add()).collect();
         self.log(format_args!("nodes {new:?} join"));
         let parent = until("an automatic split", self.timeout(), || async {
@@ -65,22 +63,18 @@ impl Soak {
 
     /// Splits the widest shard, and meanwhile kills its leader or that of the metadata.
     async fn split_with_kill(&mut self, kills_meta_leader: bool) {
-        let shards = self.shards().await;
+        let shards = self.cluster.wait_status().await.shards;
         let parent = shards.iter().max_by_key(|shard| shard.end_slot - shard.first_slot).expect("there are shards");
         let victim = self.cluster.leader(if kills_meta_leader { META_GROUP } else { parent.group_id }).await;
-        let channel = connect(&self.cluster.address(victim % NODES + 1)).await.expect("the node runs");
-        let request = SplitShardRequest { group_id: parent.group_id, generation: Some(parent.generation) };
-        let split = until("the split", self.timeout(), || {
-            let mut admin = AdminServiceClient::new(channel.clone());
-            async move { admin.split_shard(request).await }
-        });
+        let survivor = [self.cluster.address(victim % NODES + 1)];
+        let split = split_through(&survivor, parent, self.timeout());
         self.log(format_args!("shard {} splits, and node {victim} is killed", parent.group_id));
         let kill = async {
             sleep_for(self.draw_time(SPLIT_MS)).await;
             self.crash(victim);
         };
-        let (response, ()) = tokio::join!(split, kill);
-        assert_eq!(response.into_inner().parent.map(|half| half.generation), Some(parent.generation + 1));
+        let ((half, _), ()) = tokio::join!(split, kill);
+        assert_eq!(half.generation, parent.generation + 1);
     }
 
     /// Kills all nodes of one zone, and starts them again once everything has made progress without them.
@@ -111,7 +105,7 @@ impl Soak {
         .await;
         self.applications.wait_for_progress().await;
         watchers.wait_for_progress().await;
-        let shards = self.shards().await.len();
+        let shards = self.cluster.wait_status().await.shards.len();
         self.log(format_args!("{shards} shards"));
     }
 
@@ -119,9 +113,5 @@ impl Soak {
         self.check_memory();
         self.cluster.node(number).kill();
         self.cluster.node(number).start().expect("start the node");
-    }
-
-    async fn shards(&self) -> Vec<Shard> {
-        until("the status", RECOVERY_TIMEOUT, || self.cluster.status()).await.shards
     }
 }
