@@ -422,6 +422,7 @@ async def test_stops_a_running_batch(client, name):
     assert await running() > 0, "the job ran to its end"
 
 
+@pytest.mark.full
 async def test_batch_signals_each_workflow_once_despite_node_kills(clients, name):
     """Kills each node in turn while a job signals 1,000 workflows. Each workflow must be signalled exactly once."""
     count = 1000

@@ -8,6 +8,7 @@ import subprocess
 import urllib.request
 from datetime import timedelta
 
+import pytest
 from google.protobuf.duration_pb2 import Duration
 from temporalio import workflow
 from temporalio.api.common.v1 import Callback, WorkflowExecution
@@ -189,6 +190,7 @@ async def test_limits_batch_executions_and_fairness_weight_overrides(name):
         assert (await rpc_error(set_weight("b")))[0] == RPCStatusCode.INVALID_ARGUMENT
 
 
+@pytest.mark.full
 async def test_shorter_retention_applies_to_already_closed_workflows(name):
     async with server("system.namespaceMinRetentionLocal=1s") as (client, _):
         await client.start_workflow("Idle", id="open", task_queue=name)

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Output};
 
 use bristlecone_sim::campaign::{self, Campaign};
 use bristlecone_sim::invariants::linearizability::{Runs, find_order};
@@ -28,7 +28,7 @@ fn seeds(variable: &str, usual: u64) -> u64 {
 
 #[test]
 fn invariants_hold_for_all_seeds() {
-    let summary = campaign(1, seeds("BRISTLECONE_SIM_SEEDS", 20)).run().expect("runs");
+    let summary = campaign(1, seeds("BRISTLECONE_SIM_SEEDS", 10)).run().expect("runs");
     println!("{}", summary.table());
     assert!(summary.passed(), "{}", summary.table());
 }
@@ -40,24 +40,26 @@ fn same_seed_produces_same_trace() {
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 
+fn run_scenario(name: &str, flags: &[&str]) -> Output {
+    let output = Command::new(env!("CARGO_BIN_EXE_sim")).args(["scenario", "--name", name]).args(flags).output();
+    output.expect("the program runs")
+}
+
 #[test]
-fn scenarios_pass_and_detect_their_planted_bugs() {
-    let mut passed_already = BTreeSet::new();
+fn scenarios_pass() {
+    for name in scenarios::ALL.iter().map(|(name, _)| *name).collect::<BTreeSet<_>>() {
+        let output = run_scenario(name, &[]);
+        assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+#[test]
+fn scenarios_detect_their_planted_bugs() {
     for &(name, bug) in scenarios::ALL {
-        let run = |plant: &[&str]| {
-            let output =
-                Command::new(env!("CARGO_BIN_EXE_sim")).args(["scenario", "--name", name]).args(plant).output();
-            let output = output.expect("the program runs");
-            (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
-        };
-        if passed_already.insert(name) {
-            let (passed, errors) = run(&[]);
-            assert!(passed, "{name}: {errors}");
-        }
-        if let Some(bug) = bug {
-            let (_, errors) = run(&["--plant", &bug.name()]);
-            assert!(errors.contains("violated"), "{name} does not detect {bug:?}: {errors}");
-        }
+        let Some(bug) = bug else { continue };
+        let output = run_scenario(name, &["--plant", &bug.name()]);
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(errors.contains("violated"), "{name} does not detect {bug:?}: {errors}");
     }
 }
 

@@ -75,7 +75,7 @@ struct Targets {
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_callers_harm_nobody_else() {
     let seed = setting("BRISTLECONE_FUZZ_SEED", 1);
-    let time = Duration::from_secs(setting("BRISTLECONE_FUZZ_SECONDS", if is_full() { 600 } else { 30 }));
+    let time = Duration::from_secs(setting("BRISTLECONE_FUZZ_SECONDS", if is_full() { 600 } else { 15 }));
     let mut cluster = Cluster::unstarted("hostile", 3);
     let issuer = TokenIssuer::new(&cluster.node(1).dir);
     let (mut ports, mut limits) = (Vec::new(), Vec::new());

@@ -66,11 +66,13 @@ const SETTINGS: &[&str] = &[
 /// The minimum percentage of implemented RPCs that must accept at least one generated request. A lower percentage would
 /// mean that the fuzzer mostly tests validation.
 const ACCEPTING_PERCENT_MIN: usize = 70;
+/// An RPC that has accepted no request yet gets at least this many, so that short runs also get past its validation.
+const ATTEMPTS_MIN: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_harms_the_cluster() {
     let seed = setting("BRISTLECONE_FUZZ_SEED", 1);
-    let inputs = setting("BRISTLECONE_FUZZ_INPUTS", if is_full() { 2_000 } else { 40 });
+    let inputs = setting("BRISTLECONE_FUZZ_INPUTS", if is_full() { 2_000 } else { 10 });
     let mut cluster = start_cluster().await;
     let client = Client::new(&cluster.addresses());
     fixture::create_endpoint(&client).await.expect("the endpoint is created");
@@ -187,7 +189,7 @@ async fn send_requests(
     let mut tenant = Tenant::register(client, method).await?;
     let mut fixture = Fixture::create(client, &mut tenant, method).await?;
     let (mut accepted, mut rejected) = (Vec::<Fields>::new(), Vec::<Fields>::new());
-    for _ in 0..inputs {
+    while report.sent < inputs || (report.accepted == 0 && report.sent < ATTEMPTS_MIN) {
         let parents = if accepted.is_empty() || rng.random_bool(0.15) { &rejected } else { &accepted };
         // Use fewer extreme values until a request has been accepted, because most such requests would fail the same
         // early validation check.

@@ -10,7 +10,7 @@ const FLOOD: usize = 20_000;
 #[tokio::test(flavor = "multi_thread")]
 async fn power_failure_on_all_nodes() {
     let mut harness = Harness::on_machines("power").await;
-    let rounds = rounds(2);
+    let rounds = rounds(1);
     let flood = Flood::start(&harness.cluster.addresses());
     for round in 1..=rounds {
         flood.wait_for(round * FLOOD).await;

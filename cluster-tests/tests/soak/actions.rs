@@ -25,12 +25,12 @@ pub enum Action {
 }
 
 impl Soak {
-    /// Returns every action in a random order.
-    pub fn draw_round(&mut self) -> [Action; 7] {
+    /// Returns every action in a random order. A short round lacks the two slowest, which have tests of their own.
+    pub fn draw_round(&mut self, is_short: bool) -> Vec<Action> {
         use Action::*;
         let mut actions = [Resize, Resize, Replace, RollingRestart, Kill, Stall, Idle];
         actions.shuffle(&mut self.random);
-        actions
+        actions.into_iter().filter(|action| !(is_short && matches!(action, Replace | RollingRestart))).collect()
     }
 
     pub async fn perform(&mut self, action: Action) {

@@ -1,7 +1,7 @@
 //! The soak test: applications see nothing of random operator actions and faults, or of a restore at the end.
 //!
 //! The cluster is secured, holds data, has a memory limit, and backs up and archives to S3. `scripts/soak` sets the
-//! duration, the amount of data and the seed. Without those, the test performs each action once on little data.
+//! duration, the amount of data and the seed. Without those, the test performs one short round on little data.
 
 mod actions;
 mod applications;
@@ -57,7 +57,7 @@ async fn applications_see_nothing_of_operations_and_faults() {
     let mut soak = Soak::start(duration, NODES_MAX, false).await;
     let (begun, mut count) = (Instant::now(), 0);
     while count == 0 || begun.elapsed() < duration {
-        for action in soak.draw_round() {
+        for action in soak.draw_round(duration.is_zero()) {
             soak.perform(action).await;
             soak.wait_settled().await;
             soak.applications.wait_for_progress().await;

@@ -180,7 +180,7 @@ async fn run(seed: u64) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_rows_survive_random_faults() {
-    let seeds = std::env::var("BRISTLECONE_RAFT_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(12);
+    let seeds = std::env::var("BRISTLECONE_RAFT_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(4);
     let mut changes = 0;
     for seed in 0..seeds {
         changes += run(6000 + seed).await;

@@ -39,7 +39,7 @@ pub struct Target {
     pub corpus: Vec<Vec<u8>>,
     /// Dictionary of tokens that mutations insert.
     pub dictionary: &'static [&'static str],
-    /// Default number of inputs, chosen to take a few seconds.
+    /// Number of inputs in the long form of the tests, chosen to take a few seconds. The default is a quarter of it.
     pub inputs: u64,
     /// Allocation allowed regardless of the input's size, in bytes.
     pub bytes: usize,
@@ -57,7 +57,8 @@ impl Target {
     pub fn run(self, mut decode: impl FnMut(&[u8]) -> Verdict) {
         let _exclusive = EXCLUSIVE.lock();
         let seed = number("BRISTLECONE_FUZZ_SEED").unwrap_or(1);
-        let inputs = number("BRISTLECONE_FUZZ_INPUTS").unwrap_or(self.inputs);
+        let usual = if std::env::var_os("BRISTLECONE_FULL").is_some() { self.inputs } else { self.inputs / 4 };
+        let inputs = number("BRISTLECONE_FUZZ_INPUTS").unwrap_or(usual);
         let trial = Trial::new(&self, seed);
         let mut kept = self.corpus.clone();
         let mut verdicts = BTreeSet::new();

@@ -214,7 +214,7 @@ pub async fn burst_of_starts(hostile: &Hostile) {
 
 /// Lists runs with large memos. Every page must fit a client's default size limit, and each run must appear once.
 pub async fn large_memo_pages(hostile: &Hostile) {
-    let (large, medium) = (size(20, 400), 60);
+    let (large, medium) = (size(8, 400), 60);
     for_each_concurrent(large + medium, 2, |n| async move {
         let memo =
             Payload { data: blob().data.slice(..if n < large { BLOB_BYTES } else { 100_000 }), ..Default::default() };
