@@ -127,7 +127,8 @@ impl Proposer {
     /// Records when the commit began that opened the epoch. It confirms leadership like any other, so soft starts and
     /// the recovered outbox need no barrier.
     pub fn opened(&mut self, began: Instant, began_at: UnixNanos) {
-        self.began = began;
+        // That commit is older than this proposer, which has not read the distance to the voters yet.
+        (self.began, self.round_trip_expires) = (began, began);
         self.confirmed(began_at);
     }
 
