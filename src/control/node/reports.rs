@@ -113,6 +113,7 @@ impl Reports {
         Some(ObservedShard {
             leader: led.leader,
             voters: led.voters.iter().copied().collect(),
+            generation: led.generation,
             holders: self.replicas(group).map(|(node, _)| node).collect(),
             suspended: led.suspended.iter().copied().collect(),
             unreachable: reply.node.iter().flat_map(|node| &node.unreachable_peers).chain(unheard).copied().collect(),

@@ -92,6 +92,8 @@ pub struct ObservedShard {
     pub leader: u64,
     /// The voters, according to the leader.
     pub voters: BTreeSet<u64>,
+    /// The leader's generation. It is ahead of the map's while a split is applied but not published.
+    pub generation: u64,
     /// The nodes that store a replica, including any that the group has dropped.
     pub holders: BTreeSet<u64>,
     /// The replicas that lost entries which they had acknowledged.

@@ -121,7 +121,7 @@ impl Host {
         !is_behind_fence(&self.group, &self.ctx.metadata)
     }
 
-    /// A split needs neither a clock nor current metadata, and its intent keeps the shard's replicas from moving.
+    /// A split needs neither a clock nor current metadata, and its intent excludes most moves.
     async fn split_without_actor(&mut self) {
         if self.channels.split.due(&self.group).is_some()
             && let Ok(epoch) = self.group.begin().await

@@ -1,12 +1,13 @@
-//! Splits with stale maps, crashes, waiting callers, no actor, no meta group, and a replica that misses them.
+//! Splits with stale maps, crashes, waiting callers, no actor, no meta group, a replica that misses them, and rebuilds.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_engine::metadata::placement::REBUILD_AFTER_MIN;
 use bristlecone_proto::admin::CheckReplicasRequest;
-use bristlecone_proto::node::meta_call;
+use bristlecone_proto::node::{ConfigurePlacement, meta_call};
 use bristlecone_proto::record::Shard;
 use bristlecone_proto::temporal::api::enums::v1::{QueryResultType, UpdateWorkflowExecutionLifecycleStage as Stage};
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
@@ -20,7 +21,7 @@ use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::metadata::register;
-use super::{TestCluster, complete_task, internals, poll, until};
+use super::{TestCluster, WAIT_TIMEOUT, complete_task, internals, poll, until};
 use crate::invariants::{ownership, replicas};
 use crate::nemesis::{admin, restart_later};
 use crate::options::Options;
@@ -197,6 +198,58 @@ pub(super) async fn behind_snapshots(seed: u64) -> anyhow::Result<()> {
         until("a transfer", async || is_led() || cluster.transfer(shard.group_id, &lagging).await.is_ok()).await?;
         cluster.check_lists_at(&lagging).await?;
     }
+    Ok(())
+}
+
+/// A voter is lost while a split is stuck. The split continues once the voter has been replaced, and in a second round
+/// while the replacement gets its snapshot. Both halves end with three running voters, and the lost node with nothing.
+pub(super) async fn during_rebuilds(seed: u64) -> anyhow::Result<()> {
+    let snapshot_pause_per_kib = Duration::from_millis(200);
+    let options = Options { shards: 1, mixed: false, snapshot_pause_per_kib, ..Options::draw(seed) };
+    let cluster = TestCluster::with_options(options).await?;
+    let (world, rebuild_after) = (&cluster.world, REBUILD_AFTER_MIN.try_into().ok());
+    cluster.configure(ConfigurePlacement { is_frozen: Some(true), rebuild_after, ..Default::default() }).await?;
+    cluster.join().await?;
+    cluster.start_workflows(WORKFLOWS).await?;
+    cluster.settle().await?;
+    for overtakes in [false, true] {
+        let parent = widest(&cluster)?;
+        let leader = cluster.leader(parent.group_id)?;
+        let replica = internals(&leader)?.groups.group(parent.group_id).context("the leader has no replica")?;
+        let mut followers = world.nodes().into_iter().filter(|node| node.number != leader.number);
+        let lost = followers.find(|node| node.id().is_some_and(|id| parent.replicas.contains(&id)));
+        let lost = lost.context("there is no follower")?;
+        let lost_id = lost.id().context("no id")?;
+        // This holds up the split's entry, but no change of members.
+        replica.pause_proposals(WAIT_TIMEOUT);
+        tokio::spawn(request(Arc::clone(world), Arc::clone(&parent)));
+        ensure!(Step::Decided.wait(world, &parent).await, "there is no intent");
+        world.crash(&lost, true);
+        let is_due = async || {
+            let members = replica.members();
+            if overtakes { members.len() > 3 } else { !members.contains_key(&lost_id) }
+        };
+        until("the rebuild", is_due).await.context("violated")?;
+        ensure!(replica.status().generation == parent.generation, "the split was not held up");
+        replica.pause_proposals(Duration::ZERO);
+
+        let is_rebuilt = |shard: &Arc<Shard>| {
+            let group = world.leader(shard.group_id).and_then(|node| node.up()?.internals.groups.group(shard.group_id));
+            let has_voters = group.is_some_and(|group| group.status().voters == shard.replicas);
+            has_voters
+                && shard.current_split.is_none()
+                && shard.replicas.len() == 3
+                && !shard.replicas.contains(&lost_id)
+        };
+        until("two rebuilt halves", async || world.shards().iter().all(is_rebuilt)).await.context("violated")?;
+        world.start(&lost);
+        let is_empty =
+            async || internals(&lost).is_ok_and(|node| node.health.is_ready() && node.groups.list().len() == 1);
+        until("the old replicas to go", is_empty).await.context("violated")?;
+        cluster.settle().await?;
+        check_rows(&cluster).await?;
+    }
+    ensure!(world.shards().len() == 3, "violated: {:?}", world.shards());
     Ok(())
 }
 

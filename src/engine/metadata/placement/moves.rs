@@ -136,11 +136,13 @@ impl<'a> Plan<'a> {
     /// Returns the state of a shard, unless it must be left as it is.
     pub fn actual(&self, shard: &Shard) -> Option<&'a ObservedShard> {
         let actual = self.observed.shards.get(&shard.group_id)?;
-        (shard.current_split.is_none() || actual.cannot_split || shard.current_move.is_some()).then_some(actual)
+        // Once a split is applied, the record also stands for the child, which does not follow the parent's voters.
+        let may_move = (actual.cannot_split || shard.current_move.is_some()) && actual.generation <= shard.generation;
+        (shard.current_split.is_none() || may_move).then_some(actual)
     }
 
-    /// Returns whether a shard's split, if it has one, allows a move. The split may overtake the move, and leave the
-    /// child with a voter that the map does not show. So the move must add a voter, and drop none that is running.
+    /// Returns whether a shard's split, if it has one, allows a move. The split may overtake the move, and the child
+    /// then keeps the old voters for a while. So the move must add a voter, and drop none that is running.
     fn split_allows(&self, shard: &Shard, Move { source, target }: Move) -> bool {
         shard.current_split.is_none() || (target != 0 && !self.is_live(source))
     }
@@ -358,7 +360,9 @@ impl<'a> Plan<'a> {
             let is_near = self.is_live(*node) || (!is_urgent && !self.lost.contains(node));
             is_near && self.view.keeps_replicas(*node) && !actual.voters.contains(node) && is_eligible(*node)
         });
-        let must_wait = |node: u64| !self.is_live(node) || actual.holders.contains(&node);
+        // No replica is deleted until a split is published.
+        let is_deleting = |node: u64| actual.holders.contains(&node) && shard.current_split.is_none();
+        let must_wait = |node: u64| !self.is_live(node) || is_deleting(node);
         let rank = |&target: &u64| {
             let is_last_resort =
                 (actual.unreachable.contains(&target), !self.fits(target, actual) || self.load(target).is_stuck);

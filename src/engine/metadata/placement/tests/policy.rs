@@ -305,10 +305,24 @@ fn both_halves_of_a_split_continue_a_rebuild() {
 }
 
 #[test]
-fn a_rebuild_during_a_split_ends_if_the_voter_returns() {
+fn the_child_keeps_a_rebuild_that_the_parent_completes_before_the_split_is_published() {
+    let mut model = rebuilding_during_a_split();
+    model.actual().generation = model.shard().generation + 1;
+    model.actual().voters = [1, 2, 4].into();
+    model.plan();
+    model.call(Kind::FinishSplit(model.shard())).unwrap();
+    let child = model.view.shard(SHARD + 1).unwrap();
+    assert_eq!((child.replicas.clone(), child.current_move), (vec![1, 2, 3], Some(Move { source: 3, target: 4 })));
+}
+
+#[test]
+fn a_rebuild_during_a_split_ends_if_the_voter_returns_and_can_begin_again() {
     let mut model = rebuilding_during_a_split();
     model.revive();
     assert_eq!(model.next_move(), None);
+    model.actual().holders = (1..=4).collect();
+    model.silence(&[3], REBUILD_AFTER_DEFAULT);
+    assert_eq!(model.next_move(), Some((3, 4)), "node 4 keeps its replica until the split ends");
 }
 
 #[test]
