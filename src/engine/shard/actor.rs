@@ -239,6 +239,9 @@ impl Actor {
         }
         self.queries.fail_all();
         self.entities.fail_all();
+        // Freeing a full cache takes hundreds of milliseconds, for which the next epoch must not wait.
+        let entities = std::mem::replace(&mut self.entities, EntityCache::new(0));
+        self.ctx.tasks.spawn(async { compute(|| drop(entities)) });
     }
 
     /// Decides ready messages until the batch has used its work budget.

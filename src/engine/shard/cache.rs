@@ -302,22 +302,22 @@ impl EntityCache {
         Some(cached)
     }
 
-    /// Empties the cache at the end of an epoch, and fails every waiting message and caller.
+    /// Fails every waiting message and caller, at the end of an epoch.
     pub fn fail_all(&mut self) {
         // These readers see their channels close and retry.
         self.parked.clear();
-        for entry in std::mem::take(&mut self.young).into_values().chain(std::mem::take(&mut self.old).into_values()) {
-            for message in entry.waiting.into_iter().flatten() {
+        for entry in self.young.values_mut().chain(self.old.values_mut()) {
+            for message in entry.waiting.take().into_iter().flatten() {
                 reject(message, CallError::NotLeader { hint: None });
             }
-            let Some(cached) = entry.cached else { continue };
-            for query in cached.queries {
+            let Some(cached) = &mut entry.cached else { continue };
+            for query in cached.queries.drain(..) {
                 drop(query.respond.send(Err(CallError::Unknown)));
             }
-            for update in cached.updates {
+            for update in cached.updates.drain(..) {
                 drop(update.into_respond().send(Err(CallError::NotLeader { hint: None })));
             }
-            for waiter in cached.waiters {
+            for waiter in cached.waiters.drain(..) {
                 drop(waiter.respond.send(Err(CallError::NotLeader { hint: None })));
             }
         }
