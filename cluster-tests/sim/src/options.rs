@@ -255,6 +255,8 @@ impl Options {
         if self.seed % 32 == 29 {
             self.nodes = rng.between(6..=14).min(super::resize::NODES_MAX);
             self.shards = u32::try_from(rng.between(4..=40).min(32)).unwrap_or(1);
+            // A log with the smaller segments holds only 102 groups, which tombstones and peers count towards.
+            self.segment_kib = 1024;
         }
         if (self.nodes, self.shards) == (5, 3) {
             // Three shards would split into twelve, which costs several times as much.
