@@ -33,6 +33,18 @@ pub enum Feature {
     SleepingGroups,
     /// Batches of claims, digests instead of repeated offers, and the rule that assigns brokers to nodes.
     BrokerScaling,
+    /// The fields that Temporal's API gained up to version 1.64.6, in stored rows and in calls between nodes.
+    Api164,
+    /// Resets that copy a history in several entries, and payloads and histories above Temporal's default limits.
+    LargeRuns,
+    /// Listing a namespace's task queues.
+    TaskQueueList,
+    /// A retention period for each way in which a run can close.
+    RetentionByOutcome,
+    /// Limits on running workflows, and the runs that wait for them.
+    WorkflowLimits,
+    /// Finding the runs that are stuck, by cause.
+    StuckRuns,
 }
 
 impl Feature {
@@ -46,7 +58,16 @@ impl Feature {
             | Self::DeliveryChecks
             | Self::LeastPrivilege
             | Self::Quotas => 2,
-            Self::Splits | Self::Placement | Self::SleepingGroups | Self::BrokerScaling => 3,
+            Self::Splits
+            | Self::Placement
+            | Self::SleepingGroups
+            | Self::BrokerScaling
+            | Self::Api164
+            | Self::LargeRuns
+            | Self::TaskQueueList
+            | Self::RetentionByOutcome
+            | Self::WorkflowLimits
+            | Self::StuckRuns => 3,
         }
     }
 }
