@@ -11,6 +11,9 @@ tools=$target/tools
 temporal_cli=temporalio-cli=1.7.0
 # The newer release with which the long form of the differential test compares too.
 temporal_server=v1.32.1
+# The Rust SDK's tests are a workspace of their own.
+# shellcheck disable=SC2034 # used by the scripts that source this file
+rust_sdk_manifest=$root/cluster-tests/sdk/rust/Cargo.toml
 # Holds each node's data, log and pid file.
 cluster_dir=${BRISTLECONE_CLUSTER_DIR:-$root/.cluster}
 # Exists only if the cluster was created with `scripts/cluster up --secure`.

@@ -262,7 +262,13 @@ fn no_placeholders_or_disabled_tests() {
 /// simulated work and fault durations may sleep.
 #[test]
 fn tests_wait_for_conditions_instead_of_sleeping() {
-    let allowed = ["cluster-tests/src/api.rs", "cluster-tests/src/probe.rs", "cluster-tests/src/wait.rs"];
+    let allowed = [
+        "cluster-tests/sdk/rust/src/wait.rs",
+        "cluster-tests/sdk/rust/src/work/activities.rs",
+        "cluster-tests/src/api.rs",
+        "cluster-tests/src/probe.rs",
+        "cluster-tests/src/wait.rs",
+    ];
     let mut found = Vec::new();
     for (name, text) in sources() {
         // The load generator paces itself on a dedicated thread.
@@ -270,11 +276,7 @@ fn tests_wait_for_conditions_instead_of_sleeping() {
             found.push(format!("{name} blocks a thread"));
         }
         let sleeps = text.contains(concat!("time::", "sleep("));
-        if name.starts_with("cluster-tests/")
-            && sleeps
-            && !allowed.contains(&name.as_str())
-            && !name.starts_with("cluster-tests/tests/rust_sdk/work/")
-        {
+        if name.starts_with("cluster-tests/") && sleeps && !allowed.contains(&name.as_str()) {
             found.push(format!("{name} sleeps"));
         }
     }

@@ -1,22 +1,25 @@
 //! Rust SDK features on a three-node cluster, with the worker and the client connected to different nodes.
+//!
+//! All tests share the cluster whose API addresses are in `BRISTLECONE_NODES`, so each has its own task queue and
+//! workflow ids.
 
+mod wait;
 mod work;
 mod worker;
 
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_cluster_tests::api::{Api, check_history};
-use bristlecone_cluster_tests::{Cluster, until, within};
 use futures::TryStreamExt;
 use temporalio_client::errors::WorkflowGetResultError;
 use temporalio_client::{
-    ActivityIdentifier, Client, WorkflowCancelOptions, WorkflowDescribeOptions, WorkflowGetResultOptions,
-    WorkflowHandle, WorkflowListOptions, WorkflowQueryOptions, WorkflowSignalOptions, WorkflowStartOptions,
-    WorkflowTerminateOptions,
+    ActivityIdentifier, Client, UntypedWorkflow, WorkflowCancelOptions, WorkflowDescribeOptions,
+    WorkflowExecutionStatus, WorkflowFetchHistoryOptions, WorkflowGetResultOptions, WorkflowHandle,
+    WorkflowListOptions, WorkflowQueryOptions, WorkflowSignalOptions, WorkflowStartOptions, WorkflowTerminateOptions,
 };
 use temporalio_common::{HasWorkflowDefinition, RetryPolicy};
 
+use crate::wait::{until, within};
 use crate::work::{
     AwaitsAsyncCompletion, CancelsActivity, CancelsOther, CleansUp, CountsDown, Fails, FailsOnce, Greeting, Inbox,
     LeavesChildren, LocalActivities, Parent, Retries, Sleeper, Timeouts, Timers, WAITING, hang_outcome,
@@ -25,26 +28,39 @@ use crate::worker::{Worker, client};
 
 /// The time limit for each workflow.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const QUEUE: &str = "sdk";
 
-/// A cluster with a worker on node 3 and a client on node 2.
+/// Returns the API address of node 1, 2 or 3.
+fn address(node: usize) -> String {
+    let nodes = std::env::var("BRISTLECONE_NODES").expect("`scripts/test rust` provides the cluster");
+    nodes.split(',').nth(node - 1).expect("the cluster has three nodes").to_owned()
+}
+
+/// A task queue with a worker on node 3, and a client on node 2.
 struct Harness {
     worker: Worker,
     client: Client,
-    cluster: Cluster,
+    queue: &'static str,
 }
 
 impl Harness {
-    async fn new(name: &str) -> Self {
-        let cluster = Cluster::start(name, 3).await;
-        let worker = Worker::start(&cluster.address(3), QUEUE).await;
-        let client = client(&cluster.address(2)).await;
-        Self { worker, client, cluster }
+    async fn new(queue: &'static str) -> Self {
+        let worker = Worker::start(&address(3), queue).await;
+        Self { worker, client: client(&address(2)).await, queue }
     }
 
     async fn finish(self) {
         self.worker.stop().await;
-        drop(self.cluster);
+    }
+
+    /// Returns the sorted workflow ids of the queue's runs that match a visibility query.
+    async fn list(&self, query: &str) -> Vec<String> {
+        let query = format!("TaskQueue = '{}' AND {query}", self.queue);
+        let listed = self.client.list_workflows(query, WorkflowListOptions::default());
+        let listed: Vec<_> = within("the visibility query", TIMEOUT, listed.try_collect()).await.expect("listed");
+        let mut ids: Vec<String> =
+            listed.iter().map(temporalio_client::WorkflowExecution::id).map(String::from).collect();
+        ids.sort_unstable();
+        ids
     }
 
     async fn start<W>(&self, workflow: W, input: impl Into<W::Input>, id: &str) -> WorkflowHandle<Client, W>
@@ -52,7 +68,7 @@ impl Harness {
         W: HasWorkflowDefinition,
         W::Input: Send,
     {
-        let options = WorkflowStartOptions::new(QUEUE, id).build();
+        let options = WorkflowStartOptions::new(self.queue, id).build();
         self.client.start_workflow(workflow, input.into(), options).await.expect("start succeeds")
     }
 
@@ -127,14 +143,14 @@ async fn timers_signals_and_queries() {
 
     // A worker on another node, without the workflow in its cache, gives the same result.
     harness.worker.stop().await;
-    harness.worker = Worker::with(&harness.cluster.address(1), QUEUE, 0).await;
+    harness.worker = Worker::with(&address(1), harness.queue, 0).await;
     assert_eq!(seen(&handle).await, ["a", "b"]);
     put(&handle, "done").await;
     assert_eq!(result(&handle).await.expect("done"), ["a", "b", "done"]);
     assert_eq!(seen(&handle).await, ["a", "b", "done"]);
 
     for item in ["first", "done"] {
-        let options = WorkflowStartOptions::new(QUEUE, "signalled").build();
+        let options = WorkflowStartOptions::new(harness.queue, "signalled").build();
         let client = &harness.client;
         let handle = client.signal_with_start_workflow(Inbox::run, (), Inbox::put, item.to_string(), options);
         let handle = handle.await.expect("started or signalled");
@@ -164,8 +180,12 @@ async fn children_and_other_workflows() {
     assert_eq!(outcomes, ["Hello, child!", "one done", "cancelled", "child fails", "not found"]);
 
     harness.run(LeavesChildren::run, "l".to_string(), "l").await.expect("done");
-    for (child, expected) in [("l-terminate", "Terminated"), ("l-cancel", "Canceled"), ("l-abandon", "Running")] {
-        wait_status(&harness.cluster, child, expected).await;
+    for (child, expected) in [
+        ("l-terminate", WorkflowExecutionStatus::Terminated),
+        ("l-cancel", WorkflowExecutionStatus::Canceled),
+        ("l-abandon", WorkflowExecutionStatus::Running),
+    ] {
+        wait_status(&harness.client, child, expected).await;
     }
 
     let other = harness.start(Sleeper::run, (), "other").await;
@@ -173,18 +193,16 @@ async fn children_and_other_workflows() {
     assert!(matches!(result(&other).await, Err(WorkflowGetResultError::Cancelled { .. })));
 
     assert_eq!(harness.run(CountsDown::run, 3u32, "counts").await.expect("done"), "landed");
-    let runs = Api::new(&harness.cluster.addresses()).list("WorkflowId = 'counts'").await.expect("listed");
-    assert_eq!(runs.len(), 4);
+    assert_eq!(harness.list("WorkflowId = 'counts'").await.len(), 4);
     harness.finish().await;
 }
 
-async fn wait_status(cluster: &Cluster, workflow_id: &str, expected: &str) {
-    let api = Api::new(&cluster.addresses());
-    until(&format!("{workflow_id} {expected}"), TIMEOUT, || async {
-        let info = api.describe(workflow_id).await?;
-        let status = format!("{:?}", info.status());
-        ensure!(status == expected, "it is {status}");
-        Ok(())
+async fn wait_status(client: &Client, workflow_id: &str, expected: WorkflowExecutionStatus) {
+    let handle = client.get_workflow_handle::<UntypedWorkflow>(workflow_id);
+    until(&format!("{workflow_id} to be {expected:?}"), TIMEOUT, || async {
+        let status = handle.describe(WorkflowDescribeOptions::default()).await?.status();
+        ensure!(status == expected, "it is {status:?}");
+        anyhow::Ok(())
     })
     .await;
 }
@@ -208,17 +226,17 @@ async fn workflows_close_in_every_way() {
     let failed = harness.run(Fails::run, "it".to_string(), "fails").await;
     assert!(failed.expect_err("it fails").to_string().contains("it fails"));
 
-    let late = WorkflowStartOptions::new(QUEUE, "late").run_timeout(Duration::from_secs(1)).build();
+    let late = WorkflowStartOptions::new(harness.queue, "late").run_timeout(Duration::from_secs(1)).build();
     let late = harness.client.start_workflow(Sleeper::run, (), late).await.expect("start succeeds");
     assert!(matches!(result(&late).await, Err(WorkflowGetResultError::TimedOut)));
 
     let retry = RetryPolicy::builder().initial_interval(Duration::from_millis(100)).build();
-    let retried = WorkflowStartOptions::new(QUEUE, "retried").retry_policy(retry).build();
+    let retried = WorkflowStartOptions::new(harness.queue, "retried").retry_policy(retry).build();
     let retried = harness.client.start_workflow(FailsOnce::run, (), retried).await.expect("start succeeds");
     assert_eq!(result(&retried).await.expect("its second run succeeds"), 2);
 
     harness.start(Sleeper::run, (), "taken").await;
-    let again = WorkflowStartOptions::new(QUEUE, "taken").build();
+    let again = WorkflowStartOptions::new(harness.queue, "taken").build();
     let taken = harness.client.start_workflow(Sleeper::run, (), again).await;
     assert!(taken.err().expect("the workflow id is in use").to_string().to_lowercase().contains("already"));
     harness.finish().await;
@@ -232,7 +250,7 @@ async fn describe_list_and_history() {
     }
     let open = harness.start(Sleeper::run, (), "open").await;
     let described = open.describe(WorkflowDescribeOptions::default()).await.expect("it exists");
-    assert_eq!((described.workflow_type(), described.task_queue()), ("Sleeper", QUEUE));
+    assert_eq!((described.workflow_type(), described.task_queue()), ("Sleeper", harness.queue));
 
     // Visibility queries reflect every write that was acknowledged before them.
     for (query, expected) in [
@@ -241,18 +259,16 @@ async fn describe_list_and_history() {
         ("WorkflowId = 'greeting-1'", vec!["greeting-1"]),
         ("WorkflowType = 'Greeting' AND ExecutionStatus = 'Running'", vec![]),
     ] {
-        let listed = harness.client.list_workflows(query, WorkflowListOptions::default());
-        let listed: Vec<_> = within("the visibility query", TIMEOUT, listed.try_collect()).await.expect("listed");
-        let mut ids: Vec<&str> = listed.iter().map(temporalio_client::WorkflowExecution::id).collect();
-        ids.sort_unstable();
-        assert_eq!(ids, expected, "{query}");
+        assert_eq!(harness.list(query).await, expected, "{query}");
     }
 
     // Every node returns the same history.
     let mut histories = Vec::new();
-    for address in harness.cluster.addresses() {
-        let events = Api::new(&[address]).history("greeting-2", "").await.expect("it exists");
-        check_history(&events).expect("the history is valid");
+    for node in 1..=3 {
+        let handle = client(&address(node)).await.get_workflow_handle::<UntypedWorkflow>("greeting-2");
+        let history = handle.fetch_history(WorkflowFetchHistoryOptions::default());
+        let events: Vec<_> = within("the history", TIMEOUT, history.try_collect()).await.expect("it exists");
+        assert!(!events.is_empty() && events.iter().zip(1_i64..).all(|(event, id)| event.event_id == id));
         histories.push(events);
     }
     assert!(histories.windows(2).all(|pair| pair[0] == pair[1]));

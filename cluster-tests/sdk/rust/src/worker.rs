@@ -5,11 +5,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::Context;
-use bristlecone_cluster_tests::{until, within};
 use temporalio_client::{Client, ClientOptions, Connection, ConnectionOptions, Url};
 use temporalio_sdk::{Runtime, Worker as SdkWorker};
 use tokio::sync::oneshot;
 
+use crate::wait::{until, within};
 use crate::work;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
