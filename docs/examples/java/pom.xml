@@ -13,7 +13,7 @@
     <dependency>
       <groupId>io.temporal</groupId>
       <artifactId>temporal-sdk</artifactId>
-      <version>1.32.0</version>
+      <version>1.38.0</version>
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
