@@ -51,6 +51,7 @@ if IS_NEWER:
         "history.enableWorkflowTaskCompletionPagination": True,
         "nexusoperation.enableStandalone": True,
         "system.enableCancelActivityWorkerCommand": True,
+        "system.numConsecutiveWorkflowTaskProblemsToTriggerSearchAttribute": 2,
     }
 # These make Temporal's services see each other's changes soon. Its development server sets such keys by itself.
 CACHE_SETTINGS = {

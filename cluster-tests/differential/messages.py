@@ -4,6 +4,7 @@ import json
 from datetime import timedelta
 
 HOUR = timedelta(hours=1)
+SOON = timedelta(milliseconds=1)
 
 
 def payload(value):
@@ -71,8 +72,8 @@ class Workflow:
         """Calls an RPC that has the field `workflow_execution`."""
         return await self.session.call(rpc, workflow_execution=self.execution, **fields)
 
-    async def describe(self):
-        return await self.session.call("DescribeWorkflowExecution", execution=self.execution)
+    async def describe(self, run_id=""):
+        return await self.session.call("DescribeWorkflowExecution", execution=self.execution | {"run_id": run_id})
 
     async def history(self, run_id=""):
         return await self.session.call("GetWorkflowExecutionHistory", execution=self.execution | {"run_id": run_id})
@@ -80,6 +81,11 @@ class Workflow:
     async def inspect(self):
         await self.describe()
         return await self.history()
+
+    async def listed(self, query="ExecutionStatus != 'Running'"):
+        """Waits until a run of this workflow id matches a visibility query, and records the list."""
+        query = f"WorkflowId = '{self.id}' AND {query}"
+        return await self.session.eventually("ListWorkflowExecutions", lambda page: page.executions, query=query)
 
     async def wait_for(self, attributes, count=1):
         """Waits until the history has `count` events with this attributes field, less its `_event_attributes`."""

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from messages import Workflow, command, complete, schedule_activity
 from session import compared
 
@@ -107,3 +109,39 @@ async def test_routing_and_deletion_rules(s):
     await s.eventually("DescribeWorkerDeploymentVersion", is_drained, **old)
     await s.call("DeleteWorkerDeploymentVersion", **old)
     await s.call("DescribeWorkerDeploymentVersion", **old)
+
+
+@compared
+async def test_eager_start_without_a_current_version(s):
+    deployment, workflow = Deployment(s), Workflow(s)
+    worker = deployment.worker("1")
+    started = await workflow.start(request_eager_execution=True, eager_worker_deployment_options=worker["deployment_options"])
+    activity = schedule_activity("a", s.name, request_eager_execution=True)
+    await workflow.respond(started.eager_workflow_task, activity, versioning_behavior=PINNED, **worker)
+    await workflow.history()
+
+
+@pytest.mark.newer
+@compared
+async def test_one_time_override(s):
+    deployment, workflow = Deployment(s), Workflow(s)
+    poll = await deployment.register("1")
+    await workflow.start(versioning_override={"one_time": {"target_deployment_version": deployment.version("1")}})
+    task = await poll
+    await workflow.describe()
+    await workflow.respond(task, versioning_behavior=AUTO_UPGRADE, **deployment.worker("1"))
+    await workflow.inspect()
+
+
+@pytest.mark.newer
+@compared
+async def test_explicit_creation(s):
+    deployment = Deployment(s)
+    version = {"deployment_version": deployment.version("1")}
+    await s.call("CreateWorkerDeploymentVersion", **version)
+    for request_id in ["first", "first", "second"]:
+        await deployment.call("CreateWorkerDeployment", request_id=request_id)
+    for request_id in ["third", "third", "fourth"]:
+        await s.call("CreateWorkerDeploymentVersion", request_id=request_id, **version)
+    await deployment.call("DescribeWorkerDeployment")
+    await s.call("DescribeWorkerDeploymentVersion", **version)

@@ -6,10 +6,8 @@ from datetime import timedelta
 from google.protobuf.any_pb2 import Any
 from temporalio.api.update.v1 import Acceptance, Rejection, Request, Response
 
-from messages import HOUR, Workflow, command, complete, failure, payload, payloads, schedule_activity, start_fields
+from messages import HOUR, SOON, Workflow, command, complete, failure, payload, payloads, schedule_activity, start_fields
 from session import compared
-
-SOON = timedelta(milliseconds=1)
 
 
 @compared
@@ -19,7 +17,7 @@ async def test_every_start_option(s):
         workflow_execution_timeout=2 * HOUR,
         workflow_run_timeout=HOUR,
         retry_policy={"maximum_attempts": 3},
-        memo={"fields": {"note": payload("n")}},
+        memo={"fields": {"note": payload("n") | {"external_payloads": [{"size_bytes": 5}]}}},
         search_attributes={"indexed_fields": {"Color": payload("red")}},
         header={"fields": {"trace": payload("t")}},
         user_metadata={"summary": payload("summary"), "details": payload("details")},

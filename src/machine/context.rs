@@ -309,6 +309,8 @@ pub struct Limits {
     /// Minimum interval between the starts of consecutive runs of a workflow id, in milliseconds
     /// (`history.workflowIdReuseMinimalInterval`).
     pub successor_spacing_ms_min: i64,
+    /// Minimum time until a workflow's timer fires, in milliseconds (`history.timerProcessorMaxTimeShift`).
+    pub timer_ms_min: i64,
     /// Whether `successor_spacing_ms_min` also applies to start requests that reuse a workflow id
     /// (`history.enableWorkflowIdReuseStartTimeValidation`).
     pub starts_are_spaced: bool,
@@ -413,6 +415,7 @@ impl Default for Limits {
             time_skips_default: 200,
             cross_namespace_commands: false,
             successor_spacing_ms_min: 1_000,
+            timer_ms_min: 0,
             starts_are_spaced: false,
             schedule_starts_per_second: 0.0,
         }

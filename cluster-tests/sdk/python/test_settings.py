@@ -27,7 +27,7 @@ from temporalio.worker import Worker
 from conftest import PROGRAM, free_port, make_worker, rpc_error, until
 from test_operations import describe, events_of
 from test_schedules import every, greeting, wait_for_actions
-from workflows import Greeting, Retries
+from workflows import Greeting, Retries, Timers
 
 
 @contextlib.asynccontextmanager
@@ -62,6 +62,11 @@ def counter(port, name, labels='namespace="default"'):
         series = dict(line.rsplit(" ", 1) for line in page.read().decode().splitlines() if " " in line)
     value = series.get(f"{name}{{{labels}}}" if labels else name)
     return value and int(value)
+
+
+async def test_short_timers_are_delayed_on_request(name):
+    async with server("history.timerProcessorMaxTimeShift=1s") as (client, _), make_worker(client, name):
+        assert await client.execute_workflow(Timers.run, id=name, task_queue=name) >= 1
 
 
 async def test_metrics_count_missed_actions_and_closed_workflows(name):

@@ -283,6 +283,8 @@ keys! {
     "system.numConsecutiveWorkflowTaskProblemsToTriggerSearchAttribute": Namespace, number, core.problems_reported_from;
     /// Minimum interval between the starts of consecutive runs of a workflow id.
     "history.workflowIdReuseMinimalInterval": Namespace, milliseconds, core.successor_spacing_ms_min;
+    /// Minimum time until a workflow's timer fires, for programs that rely on Temporal's delay of up to `1s`.
+    "history.timerProcessorMaxTimeShift": Cluster, milliseconds, core.timer_ms_min;
     /// Whether `history.workflowIdReuseMinimalInterval` also applies to start requests that reuse a workflow id.
     "history.enableWorkflowIdReuseStartTimeValidation": Namespace, flag, core.starts_are_spaced;
     /// Maximum number of search attributes.

@@ -255,9 +255,10 @@ impl Brokers {
             self.work.lock().followups.push(Followup::Reject { queue: key, node: poll.node_id, poll_id: poll.poll_id });
             return Vec::new();
         };
-        queue.note_poll(&poll, now, wall);
         let id = (poll.node_id, poll.poll_id);
-        if !queue.claimed_polls.contains(&id) && !queue.pool(pool::of_poll(&poll), now).polls.contains(id) {
+        let is_new = !queue.claimed_polls.contains(&id) && !queue.pool(pool::of_poll(&poll), now).polls.contains(id);
+        queue.note_poll(&poll, is_new, now, wall);
+        if is_new {
             // The latest poll sets the requested rate limit, and clears it if it has none.
             queue.requested_rate = poll.tasks_per_second_max;
             queue.set_rate(now);
@@ -529,7 +530,7 @@ impl Queue {
         }
     }
 
-    fn note_poll(&mut self, poll: &Poll, now: Instant, wall: UnixNanos) {
+    fn note_poll(&mut self, poll: &Poll, is_new: bool, now: Instant, wall: UnixNanos) {
         self.used = now;
         self.clock = (now, wall);
         self.last_poll = now;
@@ -541,7 +542,10 @@ impl Queue {
         if self.pollers.len() >= POLLERS_MAX && !self.pollers.contains_key(&poller) {
             self.forget_oldest_poller();
         }
-        self.pollers.insert(poller, (wall, poll.clone()));
+        // A waiting poll is registered again and again, which is not an access by its worker.
+        if is_new || !self.pollers.contains_key(&poller) {
+            self.pollers.insert(poller, (wall, poll.clone()));
+        }
     }
 
     /// Forgets the poller that polled longest ago. The last one of a version that is still in use goes last, because it

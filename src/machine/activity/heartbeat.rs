@@ -36,6 +36,9 @@ pub(crate) fn heartbeat_activity(mut draft: Draft<'_>, input: &HeartbeatActivity
     if let Some(activity) = run.activities.get_mut(&found.activity.scheduled_event_id) {
         activity.heartbeat_details.clone_from(&input.details);
         activity.last_heartbeat_time = Some(now);
+        if !input.identity.is_empty() {
+            activity.last_worker_identity.clone_from(&input.identity);
+        }
     }
     draft.finish(reply::of(ReplyKind::Heartbeat(response)))
 }

@@ -20,7 +20,7 @@ use bristlecone_proto::temporal::api::workflow::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, DescribeWorkflowExecutionResponse,
 };
-use prost_types::{Duration, Timestamp};
+use prost_types::Timestamp;
 
 use crate::activity::rules::Rule;
 use crate::context::StepContext;
@@ -29,7 +29,7 @@ use crate::entity::deadline;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::versioning::legacy_string;
-use crate::workflow::{fold, options, retry, successor, time_skipping};
+use crate::workflow::{fold, options, successor, time_skipping};
 use crate::{Step, activity, callback, nexus, reply};
 
 /// The expiration time reported for a run with no timeout: Go's zero `time.Time`, which Go clients treat as unset.
@@ -56,7 +56,7 @@ pub(crate) fn describe(mut draft: Draft<'_>, request: &DescribeWorkflowExecution
 fn response(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> DescribeWorkflowExecutionResponse {
     DescribeWorkflowExecutionResponse {
         execution_config: Some(config(run)),
-        workflow_execution_info: Some(info(entity, run)),
+        workflow_execution_info: Some(info(entity, run, ctx)),
         pending_activities: run.activities.iter().map(|(_, activity)| pending_activity(run, activity, ctx)).collect(),
         pending_children: run.children.iter().map(|(_, child)| pending_child(child)).collect(),
         pending_workflow_task: run.pending_task().map(|task| pending_task(run, task)),
@@ -80,11 +80,15 @@ fn config(run: &Run) -> WorkflowExecutionConfig {
     }
 }
 
-fn info(entity: &EntityId, run: &Run) -> WorkflowExecutionInfo {
+fn info(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionInfo {
     let this = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run.id.clone() };
     let execution_time = successor::execution_time(run);
     let close_time = run.head.close_time.as_ref();
     let versioning = run.head.versioning.as_ref();
+    let auto_reset_points = match close_time.filter(|_| !run.head.successor_run_id.is_empty()) {
+        Some(close) => successor::reset_points(run, nanos(close), ctx.namespace.retention),
+        None => run.head.auto_reset_points.clone(),
+    };
     WorkflowExecutionInfo {
         root_execution: run.started.root_workflow_execution.clone().or_else(|| Some(this.clone())),
         execution: Some(this),
@@ -98,12 +102,12 @@ fn info(entity: &EntityId, run: &Run) -> WorkflowExecutionInfo {
         execution_time: Some(timestamp(execution_time)),
         memo: Some(run.fields.memo.clone().unwrap_or_default()),
         search_attributes: Some(run.fields.search_attributes.clone().unwrap_or_default()),
-        auto_reset_points: run.head.auto_reset_points.clone(),
+        auto_reset_points,
         task_queue: normal_queue(run).into(),
         state_transition_count: run.head.transitions,
         history_size_bytes: run.head.history_size,
         most_recent_worker_version_stamp: run.head.worker_version.clone(),
-        execution_duration: close_time.map(|close| duration(nanos(close).saturating_sub(execution_time).max(0))),
+        execution_duration: close_time.map(|close| duration(nanos(close).saturating_sub(execution_time))),
         assigned_build_id: String::new(),
         inherited_build_id: run.started.inherited_build_id.clone(),
         first_run_id: run.started.first_execution_run_id.clone(),
@@ -175,8 +179,11 @@ fn pending_child(child: &record::Child) -> PendingChildExecutionInfo {
 fn pending_activity(run: &Run, pending: &record::Activity, ctx: &StepContext<'_>) -> PendingActivityInfo {
     let policy = pending.retry_policy.clone().unwrap_or_default();
     let started = activity::is_started(pending);
-    let in_backoff =
-        pending.scheduled_time.as_ref().is_some_and(|due| nanos(due) > run.virtual_time(ctx.now)) && !started;
+    let state = activity_state(pending, started);
+    let is_waiting =
+        |due: &Timestamp| state == PendingActivityState::Scheduled && nanos(due) > run.virtual_time(ctx.now);
+    let next_attempt = pending.scheduled_time.filter(is_waiting);
+    let last_attempt = pending.last_attempt_complete_time.as_ref().map_or(0, nanos);
     let schedule_to_close = duration_nanos(pending.schedule_to_close_timeout.as_ref());
     let first = pending.first_scheduled_time.as_ref().map_or(0, nanos);
     let worker = if pending.identity.is_empty() { &pending.last_worker_identity } else { &pending.identity };
@@ -184,7 +191,7 @@ fn pending_activity(run: &Run, pending: &record::Activity, ctx: &StepContext<'_>
     PendingActivityInfo {
         activity_id: pending.activity_id.clone(),
         activity_type: Some(ActivityType { name: pending.activity_type.clone() }),
-        state: activity_state(pending, started).into(),
+        state: state.into(),
         heartbeat_details: pending.heartbeat_details.clone(),
         last_heartbeat_time: pending.last_heartbeat_time,
         last_started_time: pending.started_time,
@@ -194,9 +201,9 @@ fn pending_activity(run: &Run, pending: &record::Activity, ctx: &StepContext<'_>
         expiration_time: (schedule_to_close > 0).then(|| timestamp(first.saturating_add(schedule_to_close))),
         last_failure: pending.last_failure.clone(),
         last_worker_identity: worker.clone(),
-        current_retry_interval: retry_interval(pending, started, in_backoff),
+        current_retry_interval: next_attempt.map(|next| duration(nanos(&next).saturating_sub(last_attempt))),
         last_attempt_complete_time: pending.last_attempt_complete_time,
-        next_attempt_schedule_time: if in_backoff { pending.scheduled_time } else { None },
+        next_attempt_schedule_time: next_attempt,
         paused: pending.paused,
         last_deployment_version: pending.last_deployment_version.clone(),
         last_worker_deployment_version: version.map(|version| legacy_string(Some(version))).unwrap_or_default(),
@@ -205,17 +212,6 @@ fn pending_activity(run: &Run, pending: &record::Activity, ctx: &StepContext<'_>
         activity_options: Some(options(pending, policy)),
         ..PendingActivityInfo::default()
     }
-}
-
-/// Returns the time between the last attempt and the next one. For an activity that is waiting for a worker, returns
-/// the interval computed from its retry policy.
-fn retry_interval(pending: &record::Activity, started: bool, in_backoff: bool) -> Option<Duration> {
-    let policy = pending.retry_policy.as_ref().filter(|_| !started && !pending.cancel_requested)?;
-    if !in_backoff {
-        return Some(duration(retry::exponential(policy, pending.attempt.max(1))));
-    }
-    let (next, last) = (pending.scheduled_time.as_ref()?, pending.last_attempt_complete_time.as_ref());
-    Some(duration(nanos(next).saturating_sub(last.map_or(0, nanos))))
 }
 
 /// Returns the state that the API reports for a pending activity.

@@ -58,7 +58,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::ActivityTaskTimedOutEventAttributes(a) => activity::closed(run, a.scheduled_event_id),
         A::ActivityTaskCanceledEventAttributes(a) => activity::closed(run, a.scheduled_event_id),
 
-        A::TimerStartedEventAttributes(a) => fields::timer_started(run, event, a),
+        A::TimerStartedEventAttributes(a) => fields::timer_started(run, event, a, limits),
         A::TimerFiredEventAttributes(a) => fields::timer_closed(run, a.started_event_id),
         A::TimerCanceledEventAttributes(a) => fields::timer_closed(run, a.started_event_id),
 

@@ -162,16 +162,14 @@ fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutio
         first_execution_run_id: started.first_execution_run_id.clone(),
         continued_execution_run_id: run.id.clone(),
         original_execution_run_id: new_run_id.to_string(),
-        prev_auto_reset_points: reset_points(draft, run),
+        prev_auto_reset_points: reset_points(run, draft.ctx().now.0, draft.ctx().namespace.retention),
         ..WorkflowExecutionStartedEventAttributes::default()
     }
 }
 
-/// Returns the reset points that the successor inherits. Expired points are dropped, and the closed run's points are
-/// set to expire with its history.
-fn reset_points(draft: &Draft<'_>, run: &Run) -> Option<ResetPoints> {
-    let now = draft.ctx().now.0;
-    let retention = draft.ctx().namespace.retention;
+/// Returns the reset points that the successor inherits from a run that closes at `now`. Expired points are dropped,
+/// and the closed run's points are set to expire with its history, after `retention` nanoseconds.
+pub(crate) fn reset_points(run: &Run, now: UnixNanos, retention: i64) -> Option<ResetPoints> {
     let mut points = run.head.auto_reset_points.clone()?;
     points.points.retain(|point| point.expire_time.as_ref().is_none_or(|at| nanos(at) >= now));
     if retention > 0 {

@@ -14,12 +14,13 @@ use bristlecone_proto::temporal::api::history::v1::{
 use super::BUFFERED_EVENT_ID;
 use crate::context::Limits;
 use crate::entity::Run;
-use crate::time::{duration_nanos, nanos, timestamp};
+use crate::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 
 /// Adds a pending timer.
-pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventAttributes) {
+pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventAttributes, limits: &Limits) {
     let started = event.event_time.as_ref().map_or(0, nanos);
-    let due = started.saturating_add(duration_nanos(a.start_to_fire_timeout.as_ref()));
+    let length_min = limits.timer_ms_min.saturating_mul(NANOS_PER_MS);
+    let due = started.saturating_add(duration_nanos(a.start_to_fire_timeout.as_ref()).max(length_min));
     let timer =
         record::Timer { timer_id: a.timer_id.clone(), started_event_id: event.event_id, due: Some(timestamp(due)) };
     run.timer_ids.put(a.timer_id.clone(), event.event_id);
