@@ -209,6 +209,7 @@ fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
             standalone_activity_operator_commands: true,
             standalone_nexus_operation: frontend.standalone_operations,
             worker_poll_complete_on_shutdown: frontend.polls_end_at_shutdown,
+            ..Default::default()
         }),
         limits: Some(namespace_info::Limits {
             blob_size_limit_error: bytes(limits.blob_bytes_max),

@@ -72,7 +72,7 @@ impl WorkflowClient {
         let status = self.router.call(entity, request, deadline).await?;
         let UpdateWorkflowExecutionResponse { update_ref, outcome, stage, .. } =
             self.update_response(entity, status, deadline).await?;
-        Ok(PollWorkflowExecutionUpdateResponse { outcome, stage, update_ref })
+        Ok(PollWorkflowExecutionUpdateResponse { outcome, stage, update_ref, ..Default::default() })
     }
 
     /// Starts a workflow and sends it an update in one step, for `ExecuteMultiOperation`.

@@ -127,7 +127,12 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
 }
 
 fn started(run_id: String, started: bool) -> bristlecone_proto::entity::Reply {
-    reply::of(ReplyKind::StartStandalone(StartActivityExecutionResponse { run_id, started, link: None }))
+    reply::of(ReplyKind::StartStandalone(StartActivityExecutionResponse {
+        run_id,
+        started,
+        link: None,
+        ..Default::default()
+    }))
 }
 
 /// Applies the id conflict and reuse policies. Returns `true` to start a new run, and `false` to use the open one.

@@ -143,6 +143,7 @@ fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedI
         request_id_infos,
         pause_info: run.head.pause.clone(),
         time_skipping_info: time_skipping::describe(run, ctx),
+        ..Default::default()
     }
 }
 

@@ -158,6 +158,9 @@ pub fn operation_type(operation: &Operation) -> BatchOperationType {
         Operation::TerminateActivitiesOperation(_) => T::TerminateActivity,
         Operation::CancelActivitiesOperation(_) => T::CancelActivity,
         Operation::DeleteActivitiesOperation(_) => T::DeleteActivity,
+        Operation::CancelNexusOperationsOperation(_)
+        | Operation::TerminateNexusOperationsOperation(_)
+        | Operation::DeleteNexusOperationsOperation(_) => T::Unspecified,
     }
 }
 
@@ -175,7 +178,10 @@ pub fn identity(operation: &Operation) -> &str {
         Operation::UpdateActivityOptionsOperation(operation) => &operation.identity,
         Operation::TerminateActivitiesOperation(operation) => &operation.identity,
         Operation::CancelActivitiesOperation(operation) => &operation.identity,
-        Operation::DeleteActivitiesOperation(_) => "",
+        Operation::DeleteActivitiesOperation(_)
+        | Operation::CancelNexusOperationsOperation(_)
+        | Operation::TerminateNexusOperationsOperation(_)
+        | Operation::DeleteNexusOperationsOperation(_) => "",
     }
 }
 

@@ -104,7 +104,11 @@ fn compute_summary(config: &ComputeConfig) -> ComputeConfigSummary {
         let provider_type = group.provider.as_ref().map(|provider| provider.r#type.clone()).unwrap_or_default();
         (
             id.clone(),
-            ComputeConfigScalingGroupSummary { task_queue_types: group.task_queue_types.clone(), provider_type },
+            ComputeConfigScalingGroupSummary {
+                task_queue_types: group.task_queue_types.clone(),
+                provider_type,
+                ..Default::default()
+            },
         )
     });
     ComputeConfigSummary { scaling_groups: groups.collect() }

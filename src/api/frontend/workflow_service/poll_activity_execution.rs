@@ -23,7 +23,7 @@ pub async fn handle(
     // This validates the request and resolves an empty run id to the current run.
     let now = frontend.describe_standalone(&entity, describe.clone(), call.work_deadline()).await?;
     if now.outcome.is_some() {
-        return Ok(PollActivityExecutionResponse { run_id: now.run_id, outcome: now.outcome });
+        return Ok(PollActivityExecutionResponse { run_id: now.run_id, outcome: now.outcome, ..Default::default() });
     }
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let end = match frontend.await_change(&entity, &now.run_id, i64::MAX, &call).await {
@@ -35,7 +35,7 @@ pub async fn handle(
     }
     describe.run_id = now.run_id;
     let closed = frontend.describe_standalone(&entity, describe, call.work_deadline()).await?;
-    Ok(PollActivityExecutionResponse { run_id: closed.run_id, outcome: closed.outcome })
+    Ok(PollActivityExecutionResponse { run_id: closed.run_id, outcome: closed.outcome, ..Default::default() })
 }
 
 /// Returns the response for a caller whose activity was deleted while it waited.
@@ -43,5 +43,5 @@ fn deleted(run_id: String) -> PollActivityExecutionResponse {
     let failure = standalone::deleted("Delete activity execution");
     let outcome =
         ActivityExecutionOutcome { value: Some(Value::Failure(failure)), ..ActivityExecutionOutcome::default() };
-    PollActivityExecutionResponse { run_id, outcome: Some(outcome) }
+    PollActivityExecutionResponse { run_id, outcome: Some(outcome), ..Default::default() }
 }

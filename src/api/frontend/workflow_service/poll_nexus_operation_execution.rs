@@ -66,6 +66,7 @@ fn response_at(
             described::Outcome::Result(result) => Outcome::Result(result),
             described::Outcome::Failure(failure) => Outcome::Failure(failure),
         }),
+        ..Default::default()
     })
 }
 
@@ -76,5 +77,6 @@ fn deleted(run_id: String) -> PollNexusOperationExecutionResponse {
         wait_stage: Stage::Closed.into(),
         operation_token: String::new(),
         outcome: Some(Outcome::Failure(standalone::deleted(DELETE_REASON))),
+        ..Default::default()
     }
 }

@@ -62,6 +62,7 @@ pub(crate) fn apply(
         retry_policy: activity.retry_policy,
         use_workflow_build_id: activity.use_workflow_build_id,
         priority: activity.priority,
+        ..Default::default()
     };
     let attributes = Attributes::ActivityTaskScheduledEventAttributes(attributes);
     let scheduled_event_id = draft.add_command_event(&ctx.run_id, attributes, command.user_metadata.as_ref());

@@ -27,7 +27,11 @@ impl Commands {
 }
 
 pub fn config(line: &Line) -> Option<TimeSkippingConfig> {
-    let fast_forward = |nanos| FastForwardConfig { id: line.or("forward-id", "f"), duration: duration(Some(nanos)) };
+    let fast_forward = |nanos| FastForwardConfig {
+        id: line.or("forward-id", "f"),
+        duration: duration(Some(nanos)),
+        ..Default::default()
+    };
     Some(TimeSkippingConfig {
         enabled: line.value("skip")? == "on",
         fast_forward_config: line.nanos("forward").map(fast_forward),
