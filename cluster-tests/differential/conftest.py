@@ -26,6 +26,7 @@ SETTINGS = {
     "frontend.WorkflowPauseEnabled": True,
     "frontend.workflowRulesAPIsEnabled": True,
     "history.enableChasm": True,
+    "system.enableActivityEagerExecution": True,
     # The rest removes delays and rate limits, which would make the responses depend on timing.
     "frontend.namespaceRPS.namespaceReplicationInducingAPIs": 1000,
     "frontend.namespaceRPS.visibility": 1000,

@@ -165,7 +165,8 @@ async def test_pause_with_pending_work(s):
     await s.call("PauseWorkflowExecution", request_id="once", **target)
     await s.call("PauseWorkflowExecution", request_id="once", **target)
     await s.call("PauseWorkflowExecution", **target)
-    await workflow.listed("ExecutionStatus = 'Paused'")
+    paused = f"WorkflowId = '{workflow.id}' AND ExecutionStatus = 'Paused'"
+    await s.eventually("CountWorkflowExecutions", lambda found: found.count, query=paused)
     await s.call("QueryWorkflow", execution=workflow.execution, query={"query_type": "q"})
     await s.call("UpdateWorkflowExecution", **update_fields(workflow, "u", "ACCEPTED"))
     await workflow.start()
