@@ -73,3 +73,24 @@ def assert_fits(page):
     overflowing = """[document.documentElement, ...document.querySelectorAll('.table-scroll')]
         .some((element) => element.scrollWidth > element.clientWidth + 1)"""
     assert not page.evaluate(overflowing), "the content is too wide"
+
+
+def fill(page, values):
+    """Fills in fields of the open dialog by their labels, and opens its collapsed sections for that."""
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_be_visible()
+    dialog.evaluate("(dialog) => dialog.querySelectorAll('details').forEach((section) => (section.open = true))")
+    for label, value in values.items():
+        control = dialog.get_by_label(label, exact=True)
+        if isinstance(value, bool):
+            control.set_checked(value)
+        elif control.evaluate("(control) => control.matches('select')"):
+            control.select_option(label=value)
+        else:
+            control.fill(value)
+
+
+def refused(page, name, reason):
+    """Submits the open dialog, which must stay open and give the reason."""
+    button(page.get_by_role("dialog"), name).click()
+    expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text(reason)

@@ -27,6 +27,11 @@ async def decline(message: str, is_final: bool):
         raise ApplicationError(message, type="CardDeclined", non_retryable=is_final) from error
 
 
+@activity.defn
+async def nap():
+    await asyncio.sleep(0.2)
+
+
 @workflow.defn
 class Steps:
     """Runs steps such as `["echo", value]`, and returns their results."""
@@ -45,6 +50,16 @@ class Steps:
     @workflow.update
     def amend(self, value):
         return value
+
+    @amend.validator
+    def check_amendment(self, value):
+        if value == "invalid":
+            raise ValueError("no such amendment")
+
+    @workflow.update
+    async def next_message(self):
+        await workflow.wait_condition(lambda: self.messages)
+        return self.messages[0]
 
     @workflow.query
     def received(self):
@@ -67,6 +82,16 @@ class Steps:
         await workflow.wait_condition(lambda: self.messages)
         return self.messages[0]
 
+    async def step_approval(self, details):
+        workflow.set_current_details(details)
+        await workflow.wait_condition(lambda: self.messages, timeout=HOUR * 720)
+
+    async def step_patch(self, name):
+        return workflow.patched(name)
+
+    async def step_nap(self):
+        await workflow.execute_local_activity(nap, start_to_close_timeout=HOUR)
+
     async def step_sleep(self, seconds):
         await asyncio.sleep(seconds)
 
@@ -81,7 +106,7 @@ class Steps:
 
 
 def start_worker(client, queue, **options):
-    client.start_worker(queue, workflows=[Steps], activities=[echo, decline], **options)
+    client.start_worker(queue, workflows=[Steps], activities=[echo, decline, nap], **options)
 
 
 def start(client, queue, *steps, id=None, **options):

@@ -63,7 +63,7 @@ def test_a_schedule_is_changed_only_with_the_role_and_after_a_confirmation(clust
         screenshot("schedules", each)
         link(each, name).click()
         expect(rows(region(each, "Upcoming runs")).first).to_be_visible()
-    for action in ("Pause", "Trigger", "Delete"):
+    for action in ("Pause", "Edit", "Trigger", "Delete"):
         expect(button(reader_page, action)).to_be_disabled()
     # The message disappears after a few seconds.
     reason = reader_page.get_by_text("Needs the write role in namespace default")

@@ -91,7 +91,7 @@ def test_finds_a_stuck_workflow_and_frees_it(page, client, screenshot):
     submit(page, "Send signal")
     expect(status(page)).to_have_text("Completed")
     expect(region(page, "Result")).to_contain_text('"yes"')
-    kinds = ["Activity echo.*Completed", "Marker echo", "Timer.*Fired", "Update amend.*Completed", "Signal approve"]
+    kinds = ["Activity echo.*Completed", "Local echo.*Completed", "Timer.*Fired", "Update amend.*Completed", "Signal approve"]
     expect(rows(page, "Timeline")).to_have_text([re.compile(kind) for kind in kinds])
     expect(action(page, "Terminate")).to_be_disabled()
 
@@ -251,7 +251,7 @@ def test_hostile_text_stays_inert(page, client, screenshot):
 def test_reader_sees_why_but_cannot_act(reader_page, client, queue, archiving):
     page = reader_page
     expect(open_run(page, start(client, queue, ["echo", 1, unique("none")]))).to_contain_text("no worker is polling")
-    for name in ("Signal", "Reset", "Cancel", "Terminate"):
+    for name in ("Start again", "Signal", "Update", "Reset", "Cancel", "Terminate"):
         expect(action(page, name)).to_be_disabled()
         expect(action(page, name)).to_have_attribute("title", "Needs the write role in namespace default")
     expect(action(page, "Download")).to_be_enabled()

@@ -113,13 +113,14 @@ def test_filters_counts_and_pages_are_in_the_url(cluster, page, screenshot):
 
 def test_every_example_is_a_valid_filter(cluster, page):
     page.goto("/namespaces/default/workflows")
-    for section, method in (("Workflows", "Workflow"), ("Activities", "Activity"), ("Schedules", None)):
+    methods = {"Workflows": "WorkflowExecutions", "Activities": "ActivityExecutions"}
+    for section in ("Workflows", "Activities", "Schedules", "Workers"):
         go_to(page, section)
         button(page, "Examples").click()
         examples = page.get_by_role("dialog").get_by_role("link")
         expect(examples.first).to_be_visible()
         for query in examples.all_inner_texts():
-            cluster.rpc(f"List{method}Executions" if method else "ListSchedules", namespace="default", query=query)
+            cluster.rpc(f"List{methods.get(section, section)}", namespace="default", query=query)
         page.keyboard.press("Escape")
 
 

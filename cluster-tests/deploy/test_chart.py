@@ -137,6 +137,7 @@ def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     [_, restore], [node, _] = server["initContainers"], server["containers"]
     assert all(restore[key] == node[key] for key in ["env", "envFrom", "volumeMounts"])
     assert {"--ui-public-path=/ui", "--ui-codec-endpoint=https://codec.test"} <= set(node["args"])
+    assert "--ui-codec-auth=token" in node["args"]
     assert volumes["console"]["secret"]["secretName"] == "sso"
     assert namespace.get(f"services/{name}-console")["spec"]["publishNotReadyAddresses"]
 

@@ -97,7 +97,12 @@ EVERYTHING = {
         "certificate": [{"common-name": "worker", "permissions": ["orders:write"]}],
         "console": {"session-lifetime": "1h"},
     },
-    "console": {"publicPath": "/ui", "codecEndpoint": "https://codec.test", "existingFilesSecret": "sso"},
+    "console": {
+        "publicPath": "/ui",
+        "codecEndpoint": "https://codec.test",
+        "codecAuth": "token",
+        "existingFilesSecret": "sso",
+    },
     "dynamicConfig": {"limit.blobSize.error": [{"value": 4194304, "constraints": {"namespace": "reports"}}]},
     "persistence": {
         "size": "1Gi",

@@ -78,6 +78,9 @@ pub(super) struct Args {
     /// URL of the codec server with which the web console decodes and encodes payloads.
     #[arg(long, value_name = "URL")]
     ui_codec_endpoint: Option<String>,
+    /// What browsers send to the codec server to identify the user: cookies, token, or both [default: nothing].
+    #[arg(long, value_name = "METHOD,...")]
+    ui_codec_auth: Option<String>,
     /// Ignored: Bristlecone does not use SQLite.
     #[arg(long, value_name = "PRAGMA=VALUE", hide = true)]
     sqlite_pragma: Vec<String>,
@@ -211,7 +214,8 @@ fn console(args: &Args) -> anyhow::Result<Option<ConsoleOptions>> {
     }
     let default = args.port.checked_add(UI_PORT_OFFSET).filter(|_| args.port != 0).unwrap_or(0);
     let (public_path, codec_endpoint) = (args.ui_public_path.clone(), args.ui_codec_endpoint.clone());
-    let flags = ConsoleFlags { port: args.ui_port.or(Some(default)), ip: args.ui_ip, public_path, codec_endpoint };
+    let (port, codec_auth) = (args.ui_port.or(Some(default)), args.ui_codec_auth.clone());
+    let flags = ConsoleFlags { port, ip: args.ui_ip, public_path, codec_endpoint, codec_auth };
     let mut console = flags.into_options(args.ip)?;
     if let Some(console) = &mut console {
         console.may_use_free_port = args.ui_port.is_none();

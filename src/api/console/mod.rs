@@ -10,6 +10,7 @@
 
 mod cookies;
 mod files;
+mod markdown;
 mod options;
 mod service;
 mod session;

@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
+use serde::Serialize;
 use url::{Host, Url};
 
 /// Where and how a node serves the web console.
@@ -16,6 +17,16 @@ pub struct ConsoleOptions {
     base: String,
     /// The codec server's URL as it was given, and its origin.
     codec: Option<(String, String)>,
+    codec_auth: CodecAuth,
+}
+
+/// What a browser sends to the codec server to identify its user.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub(super) struct CodecAuth {
+    /// The cookies that the browser has for the codec server.
+    pub cookies: bool,
+    /// The JWT with which the user signed in.
+    pub token: bool,
 }
 
 impl ConsoleOptions {
@@ -26,7 +37,24 @@ impl ConsoleOptions {
     pub fn new(listen: SocketAddr, public_path: Option<&str>, codec_endpoint: Option<&str>) -> anyhow::Result<Self> {
         let base = base(public_path.unwrap_or_default()).context("--ui-public-path")?;
         let codec = codec_endpoint.map(codec).transpose().context("--ui-codec-endpoint")?;
-        Ok(Self { listen, may_use_free_port: false, base, codec })
+        Ok(Self { listen, may_use_free_port: false, base, codec, codec_auth: CodecAuth::default() })
+    }
+
+    /// Applies the value of `--ui-codec-auth`: `cookies`, `token`, or both with a comma between them.
+    ///
+    /// # Errors
+    /// The value is invalid, there is no codec server, or a credential would cross the network unencrypted.
+    pub fn with_codec_auth(mut self, methods: &str) -> anyhow::Result<Self> {
+        let origin = self.codec_origin().context("--ui-codec-auth needs --ui-codec-endpoint")?;
+        ensure!(is_confidential(origin), "--ui-codec-auth needs a codec server with https://, or on loopback");
+        for method in methods.split(',') {
+            match method.trim() {
+                "cookies" => self.codec_auth.cookies = true,
+                "token" => self.codec_auth.token = true,
+                other => bail!("--ui-codec-auth: {other:?} is neither cookies nor token"),
+            }
+        }
+        Ok(self)
     }
 
     /// Returns the URL at which a browser on this machine opens the console, once it is bound to `address`.
@@ -49,6 +77,10 @@ impl ConsoleOptions {
 
     pub(super) fn codec_origin(&self) -> Option<&str> {
         self.codec.as_ref().map(|(_, origin)| origin.as_str())
+    }
+
+    pub(super) fn codec_auth(&self) -> CodecAuth {
+        self.codec_auth
     }
 }
 
@@ -78,6 +110,15 @@ fn codec(endpoint: &str) -> anyhow::Result<(String, String)> {
     };
     ensure!(fits_policy, "a content security policy can only allow a host that is a DNS name or an IPv4 address");
     Ok((endpoint.trim().trim_end_matches('/').to_owned(), url.origin().ascii_serialization()))
+}
+
+fn is_confidential(origin: &str) -> bool {
+    Url::parse(origin).is_ok_and(|url| match url.host() {
+        _ if url.scheme() == "https" => true,
+        Some(Host::Domain(name)) => name == "localhost",
+        Some(Host::Ipv4(address)) => address.is_loopback(),
+        Some(Host::Ipv6(_)) | None => false,
+    })
 }
 
 fn is_plain(text: &str, punctuation: &str) -> bool {

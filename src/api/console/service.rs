@@ -18,7 +18,7 @@ use tower::service_fn;
 use super::session::{Sessions, UNAUTHENTICATED};
 use super::site::{Site, Target, method_not_allowed, not_found};
 use super::sso::Sso;
-use super::{ConsoleOptions, Response};
+use super::{ConsoleOptions, Response, markdown};
 use crate::auth::{AuthError, BuiltinClaimMapper, StaleKeyAllowed};
 use crate::connection::{self, Options, Pools};
 use crate::frontend::{CONSOLE_CLIENT, Result};
@@ -137,6 +137,11 @@ impl Console {
             ("session", "POST") => self.sessions.sign_in(head, transfer).await?,
             ("session", "DELETE") => self.sessions.sign_out(head),
             ("session", _) => method_not_allowed("GET, POST, DELETE"),
+            ("markdown", "POST") => {
+                self.sessions.require(head).await?;
+                markdown::respond(transfer).await?
+            }
+            ("markdown", _) => method_not_allowed("POST"),
             ("sso", "GET") => self.sso.start(&self.sessions, head).await,
             ("sso/callback", "GET") => self.sso.finish(&self.sessions, head).await,
             ("sso" | "sso/callback", _) => method_not_allowed("GET"),

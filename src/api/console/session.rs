@@ -81,22 +81,27 @@ impl Sessions {
         self.frontend.guard().claims(status_origin(head).credentials).await
     }
 
+    /// Checks that a request comes from a user, whatever their roles.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED`: authorization is on, and the request has no valid credential.
+    pub async fn require(&self, head: &mut Parts) -> Result<()> {
+        if !self.frontend.guard().is_enforcing() || matches!(self.admit(head).await, Ok(Some(_))) {
+            return Ok(());
+        }
+        Err(plain(UNAUTHENTICATED, "you are not signed in, or your session has expired"))
+    }
+
     /// Serves `GET`. It succeeds even without a session, so that the script can offer to sign in.
     pub async fn describe(&self, head: &mut Parts) -> Response {
-        let has_own_token = has_bearer_token(head);
-        self.attach(head);
-        let error = match self.identify(head).await {
-            Ok(claims) => return self.description(claims.as_deref(), ""),
+        let error = match self.admit(head).await {
+            Ok(claims) => return self.description(claims.as_deref(), "", self.codec_token(head, claims.as_deref())),
             Err(error) => error,
         };
-        // Otherwise keys could be tried here without leaving a record. A session's credential is not a guess.
-        if has_own_token && let AuthError::Invalid(reason) = &error {
-            self.frontend.guard().reject(SIGN_IN, status_origin(head).remote, reason);
-        }
         // A header that is meant for a proxy must not make the script report that a session has ended.
         let is_for_proxy = head.headers.contains_key(AUTHORIZATION) && !has_bearer_token(head);
         let reason = if is_for_proxy { String::new() } else { error.to_string() };
-        self.description(None, &reason)
+        self.description(None, &reason, None)
     }
 
     /// Serves `POST`.
@@ -113,14 +118,14 @@ impl Sessions {
             .map_err(|_| invalid_argument(r#"the body must be {"credential": "an API key, admin key or JWT"}"#))?;
         let credential = without_scheme(credential.trim()).unwrap_or(&credential).trim().to_owned();
         let verified = self.verify(head, "credential", std::future::ready(Ok(credential))).await?;
-        let mut response = self.description(verified.claims.as_deref(), "");
+        let mut response = self.description(verified.claims.as_deref(), "", None);
         self.begin(head, &verified, false, &mut response);
         Ok(response)
     }
 
     /// Serves `DELETE`.
     pub fn sign_out(&self, head: &Parts) -> Response {
-        let mut response = self.description(None, "");
+        let mut response = self.description(None, "", None);
         self.cookies(head, false).remove("", response.headers_mut());
         response
     }
@@ -171,6 +176,25 @@ impl Sessions {
         cookies.set("", &verified.credential, unix_now(), self.lifetime(), response.headers_mut());
     }
 
+    /// Attaches the session to a request, and returns its claims.
+    async fn admit(&self, head: &mut Parts) -> std::result::Result<Option<Arc<Claims>>, AuthError> {
+        let has_own_token = has_bearer_token(head);
+        self.attach(head);
+        let claims = self.identify(head).await;
+        // Otherwise keys could be tried here without leaving a record. A session's credential is not a guess.
+        if has_own_token && let Err(AuthError::Invalid(reason)) = &claims {
+            self.frontend.guard().reject(SIGN_IN, status_origin(head).remote, reason);
+        }
+        claims
+    }
+
+    /// Returns the token that the script may send to the codec server. It is never a key, which the codec server could
+    /// not verify, and which does not expire soon.
+    fn codec_token<'a>(&self, head: &'a Parts, claims: Option<&Claims>) -> Option<&'a str> {
+        let is_allowed = self.site.options.codec_auth().token && claims?.method == "jwt";
+        without_scheme(head.headers.get(AUTHORIZATION)?.to_str().ok()?).filter(|_| is_allowed)
+    }
+
     async fn check(
         &self,
         origin: Origin<'_>,
@@ -192,7 +216,7 @@ impl Sessions {
     }
 
     /// `reason` says why the request's credential was not accepted, if it had one.
-    fn description(&self, claims: Option<&Claims>, reason: &str) -> Response {
+    fn description(&self, claims: Option<&Claims>, reason: &str, codec_token: Option<&str>) -> Response {
         let node = self.frontend.node();
         let is_admitted = claims.is_some() || !self.frontend.guard().is_enforcing();
         let body = json!({
@@ -204,6 +228,8 @@ impl Sessions {
             "reason": reason,
             "sso": self.settings().sso.is_some(),
             "codecEndpoint": self.site.options.codec_endpoint().unwrap_or_default(),
+            "codecAuth": self.site.options.codec_auth(),
+            "codecToken": codec_token,
             "version": node.version,
             "held": self.frontend.meta().is_held(),
             "unreadyReason": self.frontend.health().unready_reason().filter(|_| is_admitted),

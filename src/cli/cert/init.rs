@@ -75,6 +75,14 @@ fn instructions(args: &Args, server: &CertificateInfo) -> String {
         Some(host) => ("0.0.0.0", format!("{host}:7233")),
         None => ("127.0.0.1", "127.0.0.1:7233".to_string()),
     };
+    let (intro, cluster) = if listen == "127.0.0.1" {
+        ("Start a node on this machine", "--bootstrap-expect 1 --join 127.0.0.1:7234")
+    } else {
+        (
+            "Start three nodes. Put their names in --join, and let each advertise its own",
+            "--bootstrap-expect 3 --join NODE1:7234,NODE2:7234,NODE3:7234",
+        )
+    };
     format!(
         "\
 Created in {dir}:
@@ -85,8 +93,9 @@ Created in {dir}:
 
 The server certificate is valid for {hosts} until {expiry}.
 
-Start the first node. On the others, replace --bootstrap with --join FIRST_NODE:7234, and advertise their own name:
-  bristlecone start --data-dir data --bootstrap --listen {listen}:7233 --advertise {address} \\
+{intro}:
+  bristlecone start --data-dir data {cluster} \\
+    --listen {listen}:7233 --advertise {address} --ui-port 8233 --metrics-port 9090 \\
     --tls-dir {dir} --auth-config {dir}/auth.toml --admin-key-file {dir}/admin-key --join-token-file {dir}/join-token
 
 Connect with bristlecone or the temporal CLI:

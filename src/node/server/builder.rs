@@ -126,6 +126,11 @@ impl ServerBuilder {
         self.with(|settings| settings.ui_codec_endpoint = Some(url.into()))
     }
 
+    /// Sets what browsers send to the codec server to identify the user: `cookies`, `token` or `cookies,token`.
+    pub fn ui_codec_auth(self, methods: impl Into<String>) -> Self {
+        self.with(|settings| settings.ui_codec_auth = Some(methods.into()))
+    }
+
     /// Serves probes and metrics on this port of the API's host. Installs a process-wide metrics recorder, unless the
     /// application has already installed its own; then only the probes are served.
     pub fn metrics_port(self, port: u16) -> Self {

@@ -16,6 +16,8 @@ pub struct ConsoleFlags {
     pub public_path: Option<String>,
     /// `--ui-codec-endpoint`.
     pub codec_endpoint: Option<String>,
+    /// `--ui-codec-auth`.
+    pub codec_auth: Option<String>,
 }
 
 impl ConsoleFlags {
@@ -24,16 +26,20 @@ impl ConsoleFlags {
     /// # Errors
     /// A value is invalid, or would have no effect.
     pub fn into_options(self, api_ip: IpAddr) -> anyhow::Result<Option<ConsoleOptions>> {
-        let Self { port, ip, public_path, codec_endpoint } = self;
+        let Self { port, ip, public_path, codec_endpoint, codec_auth } = self;
         let Some(port) = port else {
             ensure!(
-                ip.is_none() && public_path.is_none() && codec_endpoint.is_none(),
-                "--ui-ip, --ui-public-path and --ui-codec-endpoint need --ui-port"
+                ip.is_none() && public_path.is_none() && codec_endpoint.is_none() && codec_auth.is_none(),
+                "--ui-ip, --ui-public-path, --ui-codec-endpoint and --ui-codec-auth need --ui-port"
             );
             return Ok(None);
         };
         let listen = SocketAddr::new(ip.unwrap_or(api_ip), port);
-        ConsoleOptions::new(listen, public_path.as_deref(), codec_endpoint.as_deref()).map(Some)
+        let options = ConsoleOptions::new(listen, public_path.as_deref(), codec_endpoint.as_deref())?;
+        match codec_auth {
+            Some(methods) => options.with_codec_auth(&methods).map(Some),
+            None => Ok(Some(options)),
+        }
     }
 }
 

@@ -125,6 +125,9 @@ pub struct Settings {
     /// URL of the codec server with which the web console decodes and encodes payloads.
     #[arg(long, env = "BRISTLECONE_UI_CODEC_ENDPOINT", value_name = "URL")]
     pub(super) ui_codec_endpoint: Option<String>,
+    /// What browsers send to the codec server to identify the user: cookies, token, or both [default: nothing].
+    #[arg(long, env = "BRISTLECONE_UI_CODEC_AUTH", value_name = "METHOD,...")]
+    pub(super) ui_codec_auth: Option<String>,
     /// Do not serve the web console, even if the file or a variable sets --ui-port [default: false].
     #[arg(
         long,
@@ -345,6 +348,7 @@ impl Settings {
             ui_ip: self.ui_ip.or(other.ui_ip),
             ui_public_path: self.ui_public_path.or(other.ui_public_path),
             ui_codec_endpoint: self.ui_codec_endpoint.or(other.ui_codec_endpoint),
+            ui_codec_auth: self.ui_codec_auth.or(other.ui_codec_auth),
             headless: self.headless.or(other.headless),
             metrics_port: self.metrics_port.or(other.metrics_port),
             otlp_endpoint: self.otlp_endpoint.or(other.otlp_endpoint),
@@ -540,7 +544,8 @@ impl Settings {
         }
         let ip = self.ui_ip.as_deref().map(parse_ip).transpose().map_err(anyhow::Error::msg).context("--ui-ip")?;
         let (public_path, codec_endpoint) = (self.ui_public_path.clone(), self.ui_codec_endpoint.clone());
-        ConsoleFlags { port: self.ui_port, ip, public_path, codec_endpoint }.into_options(api.ip())
+        let codec_auth = self.ui_codec_auth.clone();
+        ConsoleFlags { port: self.ui_port, ip, public_path, codec_endpoint, codec_auth }.into_options(api.ip())
     }
 
     fn trace_options(&self) -> anyhow::Result<Option<TraceOptions>> {

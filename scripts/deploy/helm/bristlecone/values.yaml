@@ -267,6 +267,8 @@ console:
   publicPath: ""
   # The URL at which browsers reach a codec server.
   codecEndpoint: ""
+  # What browsers send to it to identify the user: cookies, token, or "cookies,token".
+  codecAuth: ""
   # For single sign-on: a Secret whose keys become files in /etc/bristlecone/console, such as the client's secret.
   existingFilesSecret: ""
 

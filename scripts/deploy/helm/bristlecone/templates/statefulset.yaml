@@ -144,7 +144,8 @@ spec:
             {{- if .Values.console.enabled }}
             - --ui-port=8233
             {{- end }}
-            {{- range $key, $flag := dict "publicPath" "--ui-public-path" "codecEndpoint" "--ui-codec-endpoint" }}
+            {{- $codec := dict "codecEndpoint" "--ui-codec-endpoint" "codecAuth" "--ui-codec-auth" }}
+            {{- range $key, $flag := merge (dict "publicPath" "--ui-public-path") $codec }}
             {{- with get $.Values.console $key }}
             - {{ printf "%s=%s" $flag . | quote }}
             {{- end }}

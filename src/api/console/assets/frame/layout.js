@@ -1,6 +1,7 @@
 // The frame around every page: navigation, the top bar and the health banner. It makes no call to render.
 
 import { session, signOut } from '../lib/api.js';
+import { codecEvents } from '../lib/codec.js';
 import { h, patch } from '../lib/dom.js';
 import { likelyNamespace } from '../lib/namespaces.js';
 import { preference, setPreference } from '../lib/preferences.js';
@@ -23,11 +24,13 @@ export function createLayout() {
   const side = h('div', { class: 'side' });
   const top = h('header', { class: 'top' });
   const banner = h('div', { class: 'banner', role: 'status', 'aria-label': 'Node health' });
+  const codec = h('div', { class: 'banner', role: 'status', 'aria-label': 'Codec server' });
+  codecEvents.addEventListener('failure', ({ detail }) => patch(codec, codecNotice(detail)));
   const main = h('main', { tabindex: -1 });
   const skip = button('Skip to content', { class: 'skip', onclick: () => main.focus() });
   const place = {};
   return {
-    element: h('div', { class: 'frame' }, skip, side, h('div', { class: 'content' }, top, banner, main)),
+    element: h('div', { class: 'frame' }, skip, side, h('div', { class: 'content' }, top, banner, codec, main)),
     main,
     place,
     showRoute(section, namespace) {
@@ -35,6 +38,7 @@ export function createLayout() {
       Object.assign(place, { section, namespace: namespace ?? likelyNamespace() });
       patch(side, navigation(place));
       patch(top, topBar(place));
+      patch(codec);
     },
     showHealth: (error) => patch(banner, healthNotice(error)),
   };
@@ -98,6 +102,12 @@ async function leave() {
   } catch (error) {
     toast(`You are still signed in. ${errorText(error)}`, 'danger');
   }
+}
+
+function codecNotice({ message, signInUrl }) {
+  return notice('warning', `${message} `,
+    signInUrl && [h('a', { href: signInUrl, target: '_blank', rel: 'noreferrer' }, 'Sign in to the codec server'), ' '],
+    button('Try again', { small: true, onclick: reload }));
 }
 
 function healthNotice(error) {

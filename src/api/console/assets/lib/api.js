@@ -60,7 +60,8 @@ export async function rpc(method, request = {}, options = {}) {
  * Returns the session as last loaded. It is loaded before any page renders.
  * @returns {{authRequired: boolean, signedIn: boolean, subject?: string, method?: string, permissions: string[],
  *   sso?: boolean, codecEndpoint?: string, version?: string, nodeId?: string, held?: boolean, unreadyReason?: string,
- *   reason?: string}} `reason` says why a credential is no longer accepted
+ *   codecAuth?: {cookies: boolean, token: boolean}, codecToken?: string, reason?: string}}
+ *   `reason` says why a credential is no longer accepted
  */
 export function session() {
   return current;
@@ -81,6 +82,11 @@ export async function signIn(credential) {
 /** Ends the session. Throws an `ApiError` if the node cannot be reached. */
 export async function signOut() {
   await send('DELETE', 'console/session', {}, {});
+}
+
+/** Parses Markdown on the node into a tree of `{tag, href?, start?, children}` and strings. Throws like `rpc`. */
+export function parseMarkdown(text, options = {}) {
+  return send('POST', 'console/markdown', { text }, options);
 }
 
 /**

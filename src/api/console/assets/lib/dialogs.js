@@ -8,12 +8,15 @@ import { button, notice } from './widgets.js';
  * @typedef {Object} Field
  * @property {string} name the key of its value
  * @property {string} label
- * @property {'text'|'password'|'number'|'textarea'|'select'|'checkbox'} [type]
+ * @property {'text'|'password'|'number'|'datetime-local'|'textarea'|'select'|'checkbox'} [type]
  * @property {string|boolean} [value] the initial value
  * @property {(string|{value: string, label: string})[]} [options] the choices of a select, or suggestions for text
  * @property {boolean} [required]
  * @property {string} [placeholder]
  * @property {Child} [help]
+ * @property {string} [section] the title of a collapsed group at the end of the form. Its fields must be optional
+ * @property {(values: Object) => boolean} [shownIf] whether the field applies, given the form's values
+ * @property {boolean} [half] whether it shares its line with a neighbor, in a wide dialog
  */
 
 let nextId = 0;
@@ -43,8 +46,10 @@ export function formDialog(options) {
   const accept = button(submitLabel, { type: 'submit', kind: danger ? 'danger' : 'primary' });
   // Without a field to fill in, Enter must not start a destructive action.
   const cancel = button(cancelLabel, { autofocus: fields.length === 0, onclick: () => element.close() });
-  const form = h('form', { class: 'stack' }, message && h('div', null, message), fields.map(field), problem,
+  const form = h('form', { class: 'stack' }, message && h('div', null, message), fieldGroups(fields), problem,
     h('footer', null, cancel, accept));
+  showApplicable(form, fields);
+  form.addEventListener('input', () => showApplicable(form, fields));
   const element = dialog({ title, wide }, form);
   return new Promise((resolve) => {
     element.addEventListener('close', () => accept.ariaBusy || resolve(null));
@@ -76,13 +81,38 @@ export async function confirm({ confirmLabel = 'Confirm', action, ...options }) 
 }
 
 /** Returns a labelled form control. @param {Field} options */
-export function field({ name, label, type = 'text', value, options = [], help, ...props }) {
+export function field({ name, label, type = 'text', value, options = [], help, section, shownIf, half, ...props }) {
   const id = `field-${nextId++}`;
   const common = { ...props, id, name, 'aria-describedby': help ? `${id}-help` : null };
-  return h('div', { class: ['field', type === 'checkbox' && 'inline'] },
+  return h('div', { class: ['field', type === 'checkbox' && 'inline', half && 'half'] },
     h('label', { for: id }, label),
     control(type, common, value, options.map((at) => h('option', { value: at.value ?? at }, at.label ?? at))),
     help && h('div', { class: 'hint', id: `${id}-help` }, help));
+}
+
+/** Returns a function that tells whether the user has changed any of the named fields. */
+export function changesOf(fields, values) {
+  // A text area normalizes line breaks.
+  const initial = ({ type, value }) =>
+    (type === 'checkbox' ? Boolean(value) : String(value ?? '').replace(/\r\n?/g, '\n'));
+  return (...names) => fields.some((at) => names.includes(at.name) && initial(at) !== values[at.name]);
+}
+
+function fieldGroups(fields) {
+  const groups = Map.groupBy(fields, ({ section }) => section || '');
+  return [...groups].sort(([a], [b]) => Boolean(a) - Boolean(b)).map(([section, members]) => {
+    const group = h('div', { class: 'fields' }, members.map(field));
+    return section ? h('details', null, h('summary', null, section), group) : group;
+  });
+}
+
+function showApplicable(form, fields) {
+  for (const { name, shownIf } of fields.filter((at) => at.shownIf)) {
+    const input = form.elements.namedItem(name);
+    // The browser does not validate a disabled control.
+    input.disabled = !shownIf(formValues(form, fields));
+    input.closest('.field').hidden = input.disabled;
+  }
 }
 
 function control(type, props, value, choices) {

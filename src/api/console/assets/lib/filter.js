@@ -9,10 +9,12 @@ const TOKEN = new RegExp([
   /[\p{L}\p{N}_.]+/, /[<>!=]+/, /\S/,
 ].map((part) => part.source).join('|'), 'gu');
 const BEFORE_ATTRIBUTE = ['', 'AND', 'OR', 'NOT', '(', 'BY'];
+const KEYWORD = /^(and|or|not|in|is|null|between|starts_with|like|order|group|by|asc|desc|limit|true|false)$/i;
 const ORDERED = ['=', '!=', '>', '>=', '<', '<=', 'BETWEEN', 'IN'];
 const OPERATORS = new Map([
   ['Keyword', ['=', '!=', 'STARTS_WITH', 'IN']], ['Keyword list', ['=', '!=', 'IN']], ['Text', ['=', '!=']],
-  ['Bool', ['=', '!=']],
+  ['Bool', ['=', '!=']], ['String', ['=', '!=', 'STARTS_WITH']],
+  ['Datetime', ['>', '>=', '<', '<=', '=', '!=', 'BETWEEN']],
 ]);
 
 /** The values of `ExecutionStatus`. */
@@ -51,6 +53,16 @@ export function completions(text, attributes) {
     .map((option) => ({ ...option, start }));
 }
 
+/** Returns the operators for attributes of a type. A `String` is an attribute of a worker. */
+export function operatorsOf(type) {
+  return [...(OPERATORS.get(type) ?? ORDERED), 'IS NULL', 'IS NOT NULL'];
+}
+
+/** Returns an attribute's name as a query must spell it. */
+export function attributeText(name) {
+  return /^[a-z_]\w*$/i.test(name) && !KEYWORD.test(name) ? name : `\`${name.replaceAll('`', '``')}\``;
+}
+
 /** Returns the time `hours` ago as a literal. */
 export function hoursAgo(hours) {
   return quote(new Date(serverNow() - hours * 3_600_000).toISOString().replace(/\.\d+/, ''));
@@ -74,11 +86,10 @@ function candidates(words, attributes) {
     return values(words[subject]?.replaceAll('`', ''), typeOf(words[subject]));
   }
   if (BEFORE_ATTRIBUTE.includes(previous.toUpperCase()) || previous === ',') {
-    const written = (name) => (/^[a-z_]\w*$/i.test(name) ? name : `\`${name}\``);
-    return [...attributes].map(([name, detail]) => ({ label: written(name), detail }));
+    return [...attributes].map(([name, detail]) => ({ label: attributeText(name), detail }));
   }
   if (words.some((word) => word.toUpperCase() === 'ORDER')) return labels(typeOf(previous) ? ['DESC', 'ASC'] : []);
-  if (typeOf(previous)) return labels([...(OPERATORS.get(typeOf(previous)) ?? ORDERED), 'IS NULL', 'IS NOT NULL']);
+  if (typeOf(previous)) return labels(operatorsOf(typeOf(previous)));
   return labels(rest.at(-1) === 'IN' ? ['('] : ['AND', 'OR', 'ORDER BY']);
 }
 

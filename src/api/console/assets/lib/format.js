@@ -56,6 +56,29 @@ export function formatDuration(duration) {
   return `${Math.floor(rounded / size)}${unit}${rest > 0 ? ` ${rest}${nextUnit}` : ''}`;
 }
 
+/** Returns `1d 2h 5s` for a proto duration, or nothing for zero. Unlike `formatDuration`, it never drops a unit. */
+export function exactDuration(duration) {
+  let rest = durationMs(duration) ?? 0;
+  return DURATION_UNITS.flatMap(([unit, size]) => {
+    const count = unit === 's' ? Number((rest / size).toFixed(9)) : Math.floor(rest / size);
+    rest -= count * size;
+    return count > 0 ? [`${count}${unit}`] : [];
+  }).join(' ');
+}
+
+/** Returns the proto duration of text such as `1h 30m`, or `undefined` if it is blank. Throws an `Error`. */
+export function parseDuration(text) {
+  if (text.trim() === '') return undefined;
+  const sizes = new Map([...DURATION_UNITS, ['ms', 1]]);
+  let ms = 0;
+  const rest = text.replace(/(\d+(?:\.\d+)?)\s*(ms|[dhms])/g, (_, count, unit) => {
+    ms += count * sizes.get(unit);
+    return '';
+  });
+  if (rest.trim() !== '') throw new Error(`${quote(text)} is not a duration such as 30s, 1h 30m or 2d.`);
+  return `${(ms / 1000).toFixed(6).replace(/\.?0+$/, '')}s`;
+}
+
 /** Returns `1.5 MiB`, for a number or a 64-bit integer's string. */
 export function formatBytes(bytes) {
   if (bytes == null) return NONE;

@@ -31,8 +31,10 @@ const PATHS = {
   schedule: 'M4 6h16v14H4zM4 11h16M8 3v4M16 3v4',
   search: 'M11 4a7 7 0 1 0 0 14 7 7 0 0 0 0-14zM16 16l5 5',
   signOut: 'M10 4H5v16h5M15 8l4 4-4 4M19 12H9',
+  up: 'M6 15l6-6 6 6',
   user: 'M12 4a4 4 0 1 0 0 8 4 4 0 0 0 0-8zM5 20a7 5 0 0 1 14 0',
   warning: 'M12 4l9.5 16h-19zM12 10v4M12 17h.01',
+  worker: 'M7 7h10v10H7zM10 3v4M14 3v4M10 17v4M14 17v4M3 10h4M3 14h4M17 10h4M17 14h4',
   workflow: 'M3 4h7v6H3zM14 14h7v6h-7zM6.5 10v7H14M10 7h7.5v7',
 };
 

@@ -4,11 +4,11 @@
 // JavaScript numbers would round 64-bit integers.
 
 import { session } from './api.js';
+import { applyCodec } from './codec.js';
 import { h, replace } from './dom.js';
 import { formatBytes, truncate } from './format.js';
-import { button, copyButton, none, notice } from './widgets.js';
+import { button, copyButton, none } from './widgets.js';
 
-const CODEC_TIMEOUT_MS = 10_000;
 // A page waits for its labels, so a codec server that hangs gets little time, and is then left alone for a while.
 const LABELS_TIMEOUT_MS = 3000;
 const LABELS_PAUSE_MS = 15_000;
@@ -17,6 +17,8 @@ const SHOWN_CHARS_MAX = 20_000;
 const INDENTED_CHARS_MAX = 500_000;
 
 let labelsPausedUntil = 0;
+/** The labels that the codec server has changed. */
+const decodedLabels = new WeakSet();
 
 /**
  * Decodes a payload without the codec server. Never throws. The `text` of binary data is its base64.
@@ -61,47 +63,39 @@ export function prettyJson(text) {
 }
 
 /**
- * Passes payloads through the codec server, or returns them as they are if there is none.
- * @param {'encode'|'decode'} direction
- * @throws {Error} if the codec server fails
- */
-export async function applyCodec(direction, payloads, { namespace, signal } = {}) {
-  const endpoint = session().codecEndpoint;
-  if (!endpoint || payloads.length === 0) return payloads;
-  const timeout = AbortSignal.timeout(CODEC_TIMEOUT_MS);
-  try {
-    const base = endpoint.replace(/\/$/, '').replace(/\{namespace\}|%7Bnamespace%7D/, encodeURIComponent(namespace));
-    const response = await fetch(`${base}/${direction}`, {
-      method: 'POST',
-      headers: { 'Content-Type': 'application/json', 'X-Namespace': namespace },
-      body: JSON.stringify({ payloads }),
-      signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
-    });
-    if (!response.ok) throw new Error(`HTTP ${response.status}`);
-    const result = (await response.json()).payloads;
-    if (result?.length !== payloads.length) throw new Error('it returned a different number of payloads');
-    return result;
-  } catch (error) {
-    signal?.throwIfAborted();
-    throw new Error(`The codec server could not ${direction} the payload: ${error.message}`);
-  }
-}
-
-/**
  * Decodes, in place, the payloads of a response that are shown as words: encoded failures and summaries. If the codec
- * server fails they stay encoded, and `payloadsView` reports the error. Returns the response.
+ * server fails they stay encoded. Returns the response, which must not be sent back to the node.
  */
 export async function decodeLabels(response, { namespace, signal }) {
   if (!session().codecEndpoint || performance.now() < labelsPausedUntil) return response;
   const labels = labelsOf(response);
   try {
     const decoded = await applyCodec('decode', labels, { namespace, signal: AbortSignal.timeout(LABELS_TIMEOUT_MS) });
-    decoded.forEach(({ metadata, data }, index) => Object.assign(labels[index], { metadata, data }));
+    for (const [index, { metadata, data }] of decoded.entries()) {
+      if (data !== labels[index].data) decodedLabels.add(labels[index]);
+      Object.assign(labels[index], { metadata, data });
+    }
   } catch {
     labelsPausedUntil = performance.now() + LABELS_PAUSE_MS;
   }
   signal?.throwIfAborted();
   return response;
+}
+
+/**
+ * Returns `{value, isPrivate}` for a JSON payload. A private value came from the codec server, so the node has not
+ * seen it. Throws an `Error` if the codec server fails.
+ */
+export async function decodeValue(payload, options) {
+  const [decoded] = decodedLabels.has(payload) ? [payload] : await applyCodec('decode', [payload], options);
+  return { value: payloadValue(decoded), isPrivate: decodedLabels.has(payload) || decoded.data !== payload.data };
+}
+
+/** Returns the payloads anywhere in a message, except in headers. */
+export function payloadsIn(message) {
+  if (!(message instanceof Object)) return [];
+  if (typeof message.metadata?.encoding === 'string') return [message];
+  return Object.entries(message).flatMap(([name, field]) => (name === 'header' ? [] : payloadsIn(field)));
 }
 
 /** Returns a `json/plain` payload with exactly this text. Throws an `Error` if the text is not JSON. */
@@ -132,7 +126,9 @@ export async function encodeInput(text, { namespace, signal } = {}) {
 export function payloadsView(value, options) {
   const payloads = Array.isArray(value) ? value : value?.payloads ?? (value?.metadata || value?.data ? [value] : []);
   if (payloads.length === 0) return none();
-  const view = h('div', { class: 'payloads', key: JSON.stringify(payloads), keep: true }, payloads.map(payloadBlock));
+  const status = h('div', { class: 'row hint' }, h('span', { class: 'spinner' }), 'Decoding…');
+  const view = h('div', { class: 'payloads', key: JSON.stringify(payloads), keep: true },
+    session().codecEndpoint && status, payloads.map(payloadBlock));
   // Deferred, because `patch` discards this view if it already shows the same payloads.
   if (session().codecEndpoint) setTimeout(() => view.isConnected && decodeInto(view, payloads, options));
   return view;
@@ -154,8 +150,9 @@ export function codeBlock(text, { caption } = {}) {
 async function decodeInto(view, payloads, options) {
   try {
     replace(view, (await applyCodec('decode', payloads, options)).map(payloadBlock));
-  } catch (error) {
-    view.prepend(notice('warning', error.message));
+  } catch {
+    // The frame shows the reason, once for all payloads.
+    replace(view.firstChild, 'Not decoded');
   }
 }
 
@@ -173,7 +170,8 @@ function payloadBlock(payload) {
   return codeBlock(kind === 'json' ? prettyJson(text) : text, { caption });
 }
 
-function parseArguments(text) {
+/** Returns the payloads of one JSON value, or of one value per line. Throws an `Error` if the text is neither. */
+export function parseArguments(text) {
   try {
     return [jsonPayload(text)];
   } catch (error) {

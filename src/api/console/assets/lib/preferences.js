@@ -1,8 +1,10 @@
-// Settings that the browser remembers: `theme`, `timeZone`, `namespace` and `shortcuts`.
+// Settings that the browser remembers: the theme, the time zone, saved views and the like.
 
 const PREFIX = 'bristlecone.';
 // Also the only store if the browser denies access to local storage.
 const cache = new Map();
+// Another tab has changed a setting.
+addEventListener('storage', () => cache.clear());
 
 /** Returns the stored string, or `fallback`. */
 export function preference(name, fallback = null) {

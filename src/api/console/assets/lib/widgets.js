@@ -46,15 +46,17 @@ export function card({ title, subtitle, actions, flush = false }, ...children) {
 }
 
 /**
- * Returns a table, or `empty` if there are no rows. A column's `class` may be `numeric` or `nowrap`.
+ * Returns a table, or `empty` if there are no rows. A column's `class` may be `numeric` or `nowrap`. Its
+ * `heading()` is shown in place of the title, and `sort` is the value of `aria-sort`.
  * @param {{label?: string, columns: {title: string, cell: (row) => Child, class?: string}[], rows: Object[],
  *   key?: (row) => string, empty?: Child}} options `key` identifies a row across refreshes
  */
 export function table({ label, columns, rows, key, empty = 'None' }) {
   if (rows.length === 0) return typeof empty === 'string' ? h('p', { class: 'table-empty' }, empty) : empty;
   const cells = (row) => columns.map((column) => h('td', { class: column.class }, column.cell(row) ?? none()));
+  const heading = (at) => h('th', { scope: 'col', class: at.class, 'aria-sort': at.sort }, at.heading?.() ?? at.title);
   return h('div', { class: 'table-scroll' }, h('table', { 'aria-label': label },
-    h('thead', null, h('tr', null, columns.map((at) => h('th', { scope: 'col', class: at.class }, at.title)))),
+    h('thead', null, h('tr', null, columns.map(heading))),
     h('tbody', null, rows.map((row) => h('tr', { key: key?.(row) }, cells(row))))));
 }
 

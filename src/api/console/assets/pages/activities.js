@@ -10,7 +10,7 @@ import { searchableList } from './list/search.js';
 
 const ATTRIBUTES = [
   ['ActivityId', 'Keyword'], ['ActivityType', 'Keyword'], ['ExecutionStatus', 'Keyword'], ['TaskQueue', 'Keyword'],
-  ['StartTime', 'Datetime'], ['CloseTime', 'Datetime'],
+  ['StartTime', 'Datetime'], ['CloseTime', 'Datetime'], ['RunId', 'Keyword'],
 ];
 
 /** Renders the page. */

@@ -6,6 +6,7 @@ import { enumName } from '../lib/format.js';
 import { codeBlock, decodeLabels, payloadsView } from '../lib/payloads.js';
 import { href } from '../lib/router.js';
 import { card, idText, keyValues, live, pageHeader, statusBadge, time } from '../lib/ui.js';
+import { activityButtons } from './activity-actions.js';
 import { elapsed, taskQueueLink } from './list/cells.js';
 import { attributesOfFailure, causesOf } from './run/events.js';
 
@@ -17,15 +18,19 @@ export function render(root, { params: { namespace, activityId, runId }, signal 
   replace(root, pageHeader({ title: activityId, crumbs }), body);
   live(body, {
     load: async () => decodeLabels(await rpc('DescribeActivityExecution', request, { signal }), { namespace, signal }),
-    view: (activity) => view(activity, { namespace, signal }),
+    view: (activity, refresh) => view(activity, { namespace, signal, refresh }),
     signal,
   });
 }
 
 function view({ runId, info, input, outcome }, options) {
   const failure = outcome?.failure ?? (outcome ? null : info.lastFailure);
+  const pending = {
+    ...info, state: info.runState, activityOptions: { ...info, taskQueue: { name: info.taskQueue } },
+  };
+  const actions = !info.closeTime && activityButtons({ ...options, runId }, pending);
   return [
-    card({ title: 'Summary' }, keyValues([
+    card({ title: 'Summary', actions }, keyValues([
       ['Status', statusBadge(info.status)],
       !info.closeTime && ['State', enumName(info.runState, 'PENDING_ACTIVITY_STATE')],
       ['Type', idText(info.activityType?.name)],

@@ -1,10 +1,12 @@
 // One worker deployment: where it routes new workflows, its versions, and the task queues of the selected version.
 
-import { rpc } from '../lib/api.js';
+import { denied, identity, rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
 import { enumName, formatCount, formatDuration } from '../lib/format.js';
 import { href } from '../lib/router.js';
-import { badge, card, errorText, idText, keyValues, live, notice, pageHeader, table, time } from '../lib/ui.js';
+import {
+  badge, button, card, errorText, formDialog, idText, keyValues, live, notice, pageHeader, table, time, toast,
+} from '../lib/ui.js';
 import { currentVersion, rampingVersion } from './deployments.js';
 import { taskQueueLink, workflowsHref } from './list/cells.js';
 
@@ -16,21 +18,87 @@ export function render(root, { params: { namespace, name }, query, signal }) {
   const crumbs = [{ label: 'Worker deployments', href: href('namespaces', namespace, 'worker-deployments') }];
   const call = (method, request) => rpc(method, { namespace, ...request }, { signal });
   const load = async () => {
-    const { workerDeploymentInfo: info } = await call('DescribeWorkerDeployment', { deploymentName: name });
+    const deployment = await call('DescribeWorkerDeployment', { deploymentName: name });
+    const { workerDeploymentInfo: info, conflictToken } = deployment;
     const usual = info.routingConfig?.currentDeploymentVersion ?? info.versionSummaries?.[0]?.deploymentVersion;
     const buildId = query.get('build') ?? usual?.buildId;
     const request = { deploymentVersion: { deploymentName: name, buildId }, reportTaskQueueStats: true };
     const version = buildId && (await call('DescribeWorkerDeploymentVersion', request).catch((error) => ({ error })));
-    return { info, buildId, version };
+    return { info, conflictToken, buildId, version };
   };
-  const view = ({ info, buildId, version }) =>
-    [routingCard(info), versionsCard(namespace, info), version && queuesCard(namespace, buildId, version)];
+  const view = ({ info, conflictToken, buildId, version }, refresh) => [
+    routingCard(info, routingButtons({ namespace, info, conflictToken, refresh })),
+    versionsCard(namespace, info), version && queuesCard(namespace, buildId, version),
+  ];
   replace(root, pageHeader({ title: name, crumbs }), body);
   live(body, { load, view, signal });
 }
 
-function routingCard({ routingConfig: routing, createTime, lastModifierIdentity, managerIdentity, ...info }) {
-  return card({ title: 'Routing' }, keyValues([
+function routingButtons(deployment) {
+  const disabled = denied(deployment.namespace, 'write');
+  return [
+    button('Set current version', { small: true, disabled, onclick: () => setCurrent(deployment) }),
+    button('Set ramping version', { small: true, disabled, onclick: () => setRamping(deployment) }),
+  ];
+}
+
+function setCurrent(deployment) {
+  const value = deployment.info.routingConfig?.currentDeploymentVersion?.buildId ?? '';
+  const options = [...buildIds(deployment), { value: '', label: 'Unversioned workers' }];
+  return changeRouting(deployment, 'SetWorkerDeploymentCurrentVersion', {
+    title: 'Set the current version', submitLabel: 'Set current',
+    message: 'New and auto-upgrade workflows go to this version. Pinned workflows stay on theirs.',
+    fields: [{ name: 'buildId', label: 'Version', type: 'select', value, options }],
+    request: ({ buildId }) => ({ buildId }),
+  });
+}
+
+function setRamping(deployment) {
+  const routing = deployment.info.routingConfig ?? {};
+  const current = routing.currentDeploymentVersion?.buildId;
+  const percentage = routing.rampingVersionPercentage;
+  // The prefix tells a build from the other two choices, whatever its id.
+  const choice = (buildId = '') => ({ value: `build:${buildId}`, label: buildId || 'Unversioned workers' });
+  const options = [
+    ...buildIds(deployment).filter((id) => id !== current).map(choice), current && choice(),
+    { value: 'none', label: 'None: end the ramp' },
+  ].filter(Boolean);
+  const { value } = rampingVersion(routing) ? choice(routing.rampingDeploymentVersion?.buildId) : options[0];
+  return changeRouting(deployment, 'SetWorkerDeploymentRampingVersion', {
+    title: 'Set the ramping version', submitLabel: 'Set ramp',
+    message: 'A share of new and auto-upgrade workflows goes to this version instead of the current one.',
+    fields: [
+      { name: 'target', label: 'Version', type: 'select', value, options },
+      {
+        name: 'percentage', label: 'Percentage', type: 'number', min: 0, max: 100, step: 'any', required: true,
+        value: percentage, shownIf: ({ target }) => target !== 'none',
+      },
+    ],
+    request: ({ target, percentage: share }) =>
+      (target === 'none' ? {} : { buildId: target.replace('build:', ''), percentage: Number(share) }),
+  });
+}
+
+function buildIds({ info }) {
+  return (info.versionSummaries ?? []).map((summary) => summary.deploymentVersion.buildId);
+}
+
+// The token is that of the routing on the screen, so a change that someone has made since is not overwritten.
+async function changeRouting({ namespace, info, conflictToken, refresh }, method, { fields, request, ...form }) {
+  const overrides = [
+    ['allowNoPollers', 'Even if no worker of the version has polled'],
+    ['ignoreMissingTaskQueues', 'Even if the version lacks a task queue that has work'],
+  ].map(([name, label]) => ({ name, label, type: 'checkbox', section: 'Override safety checks' }));
+  const submit = ({ allowNoPollers, ignoreMissingTaskQueues, ...values }) => rpc(method, {
+    namespace, deploymentName: info.name, conflictToken, identity: identity(), allowNoPollers, ignoreMissingTaskQueues,
+    ...request(values),
+  });
+  if (await formDialog({ ...form, fields: [...fields, ...overrides], submit })) toast('Routing changed');
+  refresh();
+}
+
+function routingCard({ routingConfig: routing, createTime, lastModifierIdentity, managerIdentity, ...info }, actions) {
+  return card({ title: 'Routing', actions }, keyValues([
     ['Current version', currentVersion(routing)],
     routing?.currentVersionChangedTime && ['Current since', time(routing.currentVersionChangedTime)],
     ['Ramping version', rampingVersion(routing) ?? 'None'],

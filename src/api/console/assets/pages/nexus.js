@@ -2,17 +2,23 @@
 
 import { CLUSTER, Code, denied, rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
-import { payloadSummary } from '../lib/payloads.js';
-import { href } from '../lib/router.js';
-import { emptyState, errorState, idText, pageHeader, time } from '../lib/ui.js';
+import { markdownView } from '../lib/markdown.js';
+import { decodePayload, jsonPayload, payloadValue } from '../lib/payloads.js';
+import { href, navigate } from '../lib/router.js';
+import {
+  button, changesOf, confirm, emptyState, errorState, formDialog, idText, pageHeader, time, toast,
+} from '../lib/ui.js';
 import { taskQueueLink } from './list/cells.js';
 import { PAGE_SIZE, pagedTable } from './list/paged.js';
 
-/** Renders the page. */
-export function render(root, { signal }) {
-  const header = pageHeader({ title: 'Nexus endpoints' });
+/** Renders the page. As in Temporal's UI, the paths `create` and `ID/edit` open the forms. */
+export async function render(root, { params, signal }) {
   // Asking anyway would put a denial in the audit log at every refresh.
   const message = denied(CLUSTER, 'admin');
+  const actions = button('Create endpoint', {
+    kind: 'primary', icon: 'plus', disabled: message, onclick: () => edit({}, signal),
+  });
+  const header = pageHeader({ title: 'Nexus endpoints', actions });
   if (message) return replace(root, header, errorState({ code: Code.PERMISSION_DENIED, message }));
   const load = async (nextPageToken) => {
     const page = await rpc('ListNexusEndpoints', { nextPageToken, pageSize: PAGE_SIZE }, { signal });
@@ -26,14 +32,72 @@ export function render(root, { signal }) {
       { title: 'Target', class: 'narrow', cell: ({ spec }) => target(spec.target) },
       {
         title: 'Description', class: 'optional',
-        cell: ({ spec }) => spec.description && idText(payloadSummary(spec.description)),
+        cell: ({ spec }) => spec.description && markdownView({ text: descriptionOf(spec) }, { signal }),
       },
       { title: 'Changed', cell: (row) => time(row.lastModifiedTime ?? row.createdTime) },
+      {
+        title: 'Actions', class: 'numeric',
+        cell: (row) => [
+          button('Edit', { small: true, onclick: () => edit(row, signal) }), ' ',
+          button('Delete', { small: true, kind: 'danger', onclick: () => remove(row, signal) }),
+        ],
+      },
     ],
     empty: () => emptyState('No Nexus endpoints', 'An endpoint lets workflows call a service in another namespace:',
       h('pre', { class: 'command' }, 'temporal operator nexus endpoint create --name payments \\\n',
         '  --target-namespace billing --target-task-queue payments')),
   }));
+  if (params.id === 'create') edit({}, signal);
+  if (params.action !== 'edit') return;
+  edit((await rpc('GetNexusEndpoint', { id: params.id }, { signal })).endpoint, signal);
+}
+
+/** Edits an endpoint, or creates one if it has no id. */
+async function edit({ id, version, spec = {} }, signal) {
+  const { worker, external } = spec.target ?? {};
+  const isWorker = ({ kind }) => kind === 'worker';
+  const fields = [
+    { name: 'name', label: 'Name', required: true, value: spec.name, help: 'Workflows call it by this name.' },
+    {
+      name: 'kind', label: 'Target', type: 'select', value: external ? 'external' : 'worker',
+      options: [{ value: 'worker', label: 'Workers of this cluster' }, { value: 'external', label: 'Another server' }],
+    },
+    { name: 'namespace', label: 'Namespace', required: true, value: worker?.namespace, shownIf: isWorker },
+    { name: 'taskQueue', label: 'Task queue', required: true, value: worker?.taskQueue, shownIf: isWorker },
+    { name: 'url', label: 'URL', required: true, value: external?.url, shownIf: (values) => !isWorker(values) },
+    { name: 'description', label: 'Description', type: 'textarea', value: descriptionOf(spec), help: 'Markdown.' },
+  ];
+  const submit = (values) => {
+    const { name, namespace, taskQueue, url, description } = values;
+    const to = isWorker(values) ? { worker: { namespace, taskQueue } } : { external: { url } };
+    const next = { ...spec, name, target: to };
+    if (changesOf(fields, values)('description')) {
+      next.description = description ? jsonPayload(JSON.stringify(description)) : undefined;
+    }
+    return id ? rpc('UpdateNexusEndpoint', { id, version, spec: next }) : rpc('CreateNexusEndpoint', { spec: next });
+  };
+  const [title, submitLabel] = id ? ['Edit this endpoint', 'Save'] : ['Create a Nexus endpoint', 'Create'];
+  if (await formDialog({ title, submitLabel, fields, submit })) finish('Endpoint saved', signal);
+}
+
+async function remove({ id, version, spec }, signal) {
+  const isDeleted = await confirm({
+    title: 'Delete this endpoint?', confirmLabel: 'Delete', danger: true,
+    message: [idText(spec.name), ' will be deleted. Operations that workflows send to it will fail.'],
+    action: () => rpc('DeleteNexusEndpoint', { id, version }),
+  });
+  if (isDeleted) finish('Endpoint deleted', signal);
+}
+
+function finish(message, signal) {
+  toast(message);
+  if (!signal.aborted) navigate(href('nexus') + location.search, { replace: true, state: history.state });
+}
+
+// An endpoint belongs to no namespace, so no codec applies to it.
+function descriptionOf({ description }) {
+  const value = payloadValue(description);
+  return typeof value === 'string' ? value : decodePayload(description).text;
 }
 
 // An external URL is user data, so it is not a link.

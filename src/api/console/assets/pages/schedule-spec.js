@@ -1,10 +1,11 @@
 // Describes a `ScheduleSpec` in words. The server has already turned cron strings into structured calendars.
 
-import { durationMs } from '../lib/format.js';
+import { durationMs, exactDuration } from '../lib/format.js';
 
 const DAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
 const MONTHS = ['', 'Jan', 'Feb', 'Mar', 'Apr', 'May', 'Jun', 'Jul', 'Aug', 'Sep', 'Oct', 'Nov', 'Dec'];
-const UNITS = [['d', 86_400], ['h', 3600], ['m', 60], ['s', 1]];
+const DAY_SECONDS = 86_400;
+const LISTED_TIMES_MAX = 4;
 
 /** Returns a line for each rule of `spec`, such as `Every 1h` or `At 09:30 on Mon–Fri (Europe/Berlin)`. */
 export function describeSpec(spec = {}) {
@@ -12,20 +13,27 @@ export function describeSpec(spec = {}) {
   const lines = [
     ...(spec.interval ?? []).map(({ interval, phase }) =>
       `Every ${exactDuration(interval)}${durationMs(phase) ? `, offset by ${exactDuration(phase)}` : ''}`),
-    ...(spec.structuredCalendar ?? []).map((calendar) => `At ${describeCalendar(calendar)}${zone}`),
-    ...(spec.excludeStructuredCalendar ?? []).map((calendar) => `Except at ${describeCalendar(calendar)}${zone}`),
+    ...(spec.structuredCalendar ?? []).map((calendar) => capitalize(describeCalendar(calendar)) + zone),
+    ...(spec.excludeStructuredCalendar ?? []).map((calendar) => `Except ${describeCalendar(calendar)}${zone}`),
   ];
   return lines.length > 0 ? lines : ['Only when triggered'];
 }
 
-// Unlike `formatDuration`, this never drops a unit.
-function exactDuration(duration) {
-  let rest = durationMs(duration) / 1000;
-  return UNITS.flatMap(([unit, size]) => {
-    const count = size === 1 ? rest : Math.floor(rest / size);
-    rest -= count * size;
-    return count > 0 ? [`${count}${unit}`] : [];
-  }).join(' ');
+/** Returns a `StructuredCalendarSpec` as a cron string, with seconds and years only if it needs them. */
+export function cronString({ second, minute, hour, dayOfMonth, month, dayOfWeek, year, comment }) {
+  const field = (ranges = [], first, last) => ranges.map(({ start = 0, end = 0, step = 1 }) => {
+    if (end <= start) return start;
+    return `${start === first && end === last ? '*' : `${start}-${end}`}${step > 1 ? `/${step}` : ''}`;
+  }).join(',') || '-';
+  const seconds = field(second, 0, 59);
+  return [
+    seconds !== '0' && seconds, field(minute, 0, 59), field(hour, 0, 23), field(dayOfMonth, 1, 31), field(month, 1, 12),
+    field(dayOfWeek, 0, 6), year ? field(year) : seconds !== '0' && '*', comment && `# ${comment.replace(/\s+/g, ' ')}`,
+  ].filter(Boolean).join(' ').trim();
+}
+
+function capitalize(text) {
+  return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
 function describeCalendar({ second, minute, hour, dayOfWeek, dayOfMonth, month, year }) {
@@ -38,16 +46,26 @@ function describeCalendar({ second, minute, hour, dayOfWeek, dayOfMonth, month, 
 }
 
 function describeClock(hour, minute, second) {
-  const single = (ranges) => {
-    const [{ start = 0, end = 0 } = {}] = ranges ?? [];
-    return ranges?.length === 1 && end <= start ? String(start).padStart(2, '0') : null;
-  };
-  const [hours, minutes, seconds] = [hour, minute, second].map(single);
-  if (hours && minutes && seconds) return `${hours}:${minutes}${seconds === '00' ? '' : `:${seconds}`}`;
-  const part = (name, ranges, last) =>
-    (covers(ranges, 0, last) ? `every ${name}` : `${name} ${describeRanges(ranges)}`);
-  return [seconds !== '00' && part('second', second, 59), part('minute', minute, 59), part('hour', hour, 23)]
-    .filter(Boolean).join(' of ');
+  const times = valuesOf(hour).flatMap((hours) => valuesOf(minute).flatMap((minutes) =>
+    valuesOf(second).map((seconds) => hours * 3600 + minutes * 60 + seconds)));
+  const clock = (time) => new Date(time * 1000).toISOString().slice(11, 19).replace(/:00$/, '');
+  if (times.length === 0) return 'at no time';
+  if (times.length <= LISTED_TIMES_MAX) return `at ${times.map(clock).join(', ')}`;
+  const [first, last, gap] = [times[0], times.at(-1), times[1] - times[0]];
+  if (times.every((time, index) => time === first + index * gap)) {
+    const isAllDay = first === 0 && last + gap === DAY_SECONDS;
+    return `every ${exactDuration(gap * 1000)}${isAllDay ? '' : ` from ${clock(first)} to ${clock(last)}`}`;
+  }
+  const part = (name, ranges, end) => (covers(ranges, 0, end) ? `every ${name}` : `${name} ${describeRanges(ranges)}`);
+  const parts = [valuesOf(second).join() !== '0' && part('second', second, 59), part('minute', minute, 59)];
+  return `at ${[...parts, part('hour', hour, 23)].filter(Boolean).join(' of ')}`;
+}
+
+/** Returns the distinct values of some ranges, in order. */
+function valuesOf(ranges = []) {
+  const values = ranges.flatMap(({ start = 0, end = 0, step = 1 }) =>
+    Array.from({ length: Math.floor(Math.max(end - start, 0) / step) + 1 }, (_, index) => start + index * step));
+  return [...new Set(values)].sort((a, b) => a - b);
 }
 
 function covers(ranges, first, last) {
@@ -58,6 +76,6 @@ function describeRanges(ranges = [], names = []) {
   const name = (value) => names[value] ?? value;
   return ranges.map(({ start = 0, end = 0, step = 1 }) => {
     if (end <= start) return name(start);
-    return `${name(start)}–${name(end)}${step > 1 ? ` in steps of ${step}` : ''}`;
+    return step > 1 ? valuesOf([{ start, end, step }]).map(name).join(', ') : `${name(start)}–${name(end)}`;
   }).join(', ') || 'none';
 }

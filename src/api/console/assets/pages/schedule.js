@@ -1,6 +1,6 @@
 // One schedule: its rules, its recent and upcoming runs, and its actions.
 
-import { denied, identity, rpc, uuid } from '../lib/api.js';
+import { Code, denied, identity, rpc, uuid } from '../lib/api.js';
 import { h, patch, replace } from '../lib/dom.js';
 import { durationMs, enumName, formatCount, formatDuration } from '../lib/format.js';
 import { payloadsView } from '../lib/payloads.js';
@@ -10,6 +10,7 @@ import {
   time, toast,
 } from '../lib/ui.js';
 import { taskQueueLink, workflowsHref } from './list/cells.js';
+import { createSchedule, editSchedule } from './schedule-form.js';
 import { describeSpec } from './schedule-spec.js';
 
 const REFRESH_MS = 3000;
@@ -19,14 +20,14 @@ const OVERLAP_CHOICES = [
   ['BUFFER_ALL', 'Start when it ends'], ['CANCEL_OTHER', 'Cancel it'], ['TERMINATE_OTHER', 'Terminate it'],
 ].map(([name, label]) => ({ value: `${OVERLAP}_${name}`, label }));
 
-/** Renders the page. */
-export function render(root, { params: { namespace, scheduleId }, signal }) {
+/** Renders the page. As in Temporal's UI, the paths `create` and `ID/edit` open the forms. */
+export function render(root, { params: { namespace, scheduleId, action }, signal }) {
   const [header, body] = [h('div'), h('div', { class: 'stack' })];
   const listHref = href('namespaces', namespace, 'schedules');
   const showHeader = (extra) =>
     patch(header, pageHeader({ title: scheduleId, crumbs: [{ label: 'Schedules', href: listHref }], ...extra }));
   replace(root, showHeader(), body);
-  live(body, {
+  const refreshNow = live(body, {
     load: () => rpc('DescribeSchedule', { namespace, scheduleId }, { signal }),
     view: ({ schedule, info = {} }, refresh) => {
       const isPaused = schedule.state?.paused;
@@ -36,10 +37,18 @@ export function render(root, { params: { namespace, scheduleId }, signal }) {
       });
       return view({ namespace, scheduleId, signal }, schedule, info);
     },
-    failed: () => void showHeader(),
+    failed: (error) => {
+      showHeader();
+      if (scheduleId !== 'create' || error.code !== Code.NOT_FOUND || denied(namespace, 'write')) return;
+      navigate(listHref, { replace: true });
+      createSchedule({ namespace });
+    },
     ms: REFRESH_MS,
     signal,
   });
+  if (action === 'edit' && !denied(namespace, 'write')) {
+    editSchedule({ namespace, scheduleId, signal, refresh: refreshNow });
+  }
 }
 
 function view(page, { spec = {}, action, policies = {}, state = {} }, info) {
@@ -111,6 +120,7 @@ function actions(page) {
     button(page.isPaused ? 'Unpause' : 'Pause', {
       icon: page.isPaused ? 'play' : 'pause', disabled, onclick: () => togglePause(page),
     }),
+    button('Edit', { disabled, onclick: () => editSchedule(page) }),
     button('Trigger', { disabled, onclick: () => trigger(page) }),
     button('Delete', { kind: 'danger', disabled, onclick: () => remove(page) }),
   ];

@@ -1,12 +1,13 @@
 // The schedules of a namespace.
 
-import { rpc } from '../lib/api.js';
+import { denied, rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
 import { truncate } from '../lib/format.js';
 import { href, runHref } from '../lib/router.js';
-import { badge, emptyState, idText, pageHeader, time } from '../lib/ui.js';
+import { badge, button, emptyState, idText, pageHeader, time } from '../lib/ui.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
+import { createSchedule } from './schedule-form.js';
 import { describeSpec } from './schedule-spec.js';
 
 /** Renders the page. */
@@ -20,7 +21,11 @@ export function render(root, context) {
   const lastRun = ({ actualTime, startWorkflowResult: run } = {}) =>
     run && h('a', { href: runHref(namespace, run.workflowId, run.runId) }, time(actualTime, { relative: true }));
   const nextRun = (row) => (row.paused ? null : time(row.futureActionTimes?.[0], { relative: true }));
-  replace(root, pageHeader({ title: 'Schedules' }), searchableList(context, {
+  const actions = button('Create schedule', {
+    kind: 'primary', icon: 'plus', disabled: denied(namespace, 'write'),
+    onclick: () => createSchedule({ namespace, signal }),
+  });
+  replace(root, pageHeader({ title: 'Schedules', actions }), searchableList(context, {
     label: 'Schedules', section: 'schedules', idAttribute: 'ScheduleId', search, key: (row) => row.id,
     attributes: [['ScheduleId', 'Keyword'], ['TemporalSchedulePaused', 'Bool']],
     examples: [['Ids with a prefix', 'ScheduleId STARTS_WITH "report-"'], ['Paused', 'TemporalSchedulePaused = true']],
@@ -32,7 +37,8 @@ export function render(root, context) {
       { title: 'Last run', cell: (row) => lastRun(row.recentActions?.at(-1)) },
       { title: 'Next run', cell: nextRun },
     ],
-    empty: () => emptyState('No schedules', 'A schedule starts a workflow at set times. Create one with an SDK, or:',
+    empty: () => emptyState('No schedules',
+      'A schedule starts a workflow at set times. Create one here, with an SDK, or:',
       h('pre', { class: 'command' }, 'temporal schedule create --schedule-id hourly --interval 1h \\\n',
         '  --type MyWorkflow --task-queue my-queue')),
   }));

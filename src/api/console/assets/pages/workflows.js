@@ -1,14 +1,15 @@
-// The workflows of a namespace, and the form that starts one.
+// The workflows of a namespace.
 
-import { denied, identity, requestIds, rpc, uuid } from '../lib/api.js';
+import { denied, rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
 import { hoursAgo } from '../lib/filter.js';
-import { encodeInput } from '../lib/payloads.js';
-import { navigate, runHref } from '../lib/router.js';
-import { button, emptyState, formDialog, pageHeader } from '../lib/ui.js';
+import { href } from '../lib/router.js';
+import { button, emptyState, pageHeader } from '../lib/ui.js';
 import { workflowTable } from './list/cells.js';
+import { chosenColumns } from './list/columns.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
+import { startWorkflow } from './start/dialog.js';
 
 /** Renders the page. */
 export function render(root, context) {
@@ -22,10 +23,12 @@ export function render(root, context) {
     return { ...page, rows: shown };
   };
   const start = button('Start workflow', {
-    kind: 'primary', icon: 'plus', disabled: denied(namespace, 'write'), onclick: () => startWorkflow(context, shown),
+    kind: 'primary', icon: 'plus', disabled: denied(namespace, 'write'),
+    onclick: () => startWorkflow({ namespace, signal }, {}, { examples: shown }),
   });
-  replace(root, pageHeader({ title: 'Workflows', actions: start }), searchableList(context, {
-    ...workflowTable(namespace, 'workflows'),
+  const actions = [h('a', { class: 'button', href: href('namespaces', namespace, 'import') }, 'Import history'), start];
+  replace(root, pageHeader({ title: 'Workflows', actions }), searchableList(context, {
+    ...chosenColumns(context, workflowTable(namespace, 'workflows')),
     label: 'Workflows', section: 'workflows', idAttribute: 'WorkflowId', countMethod: 'CountWorkflowExecutions',
     examples: examples(), search, empty: firstRun,
   }));
@@ -48,26 +51,4 @@ function firstRun() {
     'Run a worker with any Temporal SDK. Then start a workflow from this page, from your code, or with the CLI:',
     h('pre', { class: 'command' }, 'temporal workflow start --type MyWorkflow --task-queue my-queue'),
     h('p', { class: 'hint' }, 'Closed workflows leave this list when the namespace’s retention ends.'));
-}
-
-async function startWorkflow({ params: { namespace }, signal }, shown) {
-  const distinct = (value) => [...new Set(shown.map(value).filter(Boolean))].sort();
-  const requestId = requestIds();
-  const submit = async (values) => {
-    const { runId } = await rpc('StartWorkflowExecution', {
-      namespace, workflowId: values.id, workflowType: { name: values.type }, taskQueue: { name: values.queue },
-      input: await encodeInput(values.input, { namespace }), identity: identity(), requestId: requestId(values),
-    });
-    return runHref(namespace, values.id, runId);
-  };
-  const url = await formDialog({
-    title: 'Start a workflow', submitLabel: 'Start', submit,
-    fields: [
-      { name: 'type', label: 'Workflow type', required: true, options: distinct((run) => run.type?.name) },
-      { name: 'queue', label: 'Task queue', required: true, options: distinct((run) => run.taskQueue) },
-      { name: 'id', label: 'Workflow ID', required: true, value: uuid() },
-      { name: 'input', label: 'Input', type: 'textarea', help: 'Optional JSON. For several arguments, one per line.' },
-    ],
-  });
-  if (url && !signal.aborted) navigate(url);
 }

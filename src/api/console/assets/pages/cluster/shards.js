@@ -29,7 +29,7 @@ export function shards(cluster, chosen, onselect) {
   // A removed node can remain a voter for a while.
   const replicas = cluster.groups.flatMap((group) => group.replicas ?? []);
   const nodeIds = [...new Set([...cluster.nodes, ...replicas].map(({ nodeId }) => nodeId))];
-  const subtitle = `${plural(cluster.groups.length - 1, 'shard')} and the metadata group`;
+  const subtitle = `${plural(cluster.groups.length - 1, 'shard')} and the metadata group, which has the number 1`;
   const actions = tabs({ label: 'Layout', current, items: LAYOUTS, onselect });
   return card({ title: 'Shards', subtitle, actions, flush: true }, changes(cluster.groups),
     current === 'grid' ? grid(cluster.groups, nodeIds) : groupTable(cluster, nodeIds));

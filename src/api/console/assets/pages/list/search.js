@@ -4,18 +4,22 @@ import { Code, rpc } from '../../lib/api.js';
 import { combobox } from '../../lib/combobox.js';
 import { h, patch } from '../../lib/dom.js';
 import { STATUSES, completions, narrow, splitQuery } from '../../lib/filter.js';
-import { enumName, formatCount, quote, truncate } from '../../lib/format.js';
+import { formatCount, quote, truncate } from '../../lib/format.js';
 import { payloadValue } from '../../lib/payloads.js';
 import { href, navigate } from '../../lib/router.js';
 import { button, dialog, emptyState, errorState, icon, live, statusBadge } from '../../lib/ui.js';
+import { searchAttributes } from './attributes.js';
+import { buildFilter } from './builder.js';
 import { isRefreshPaused, pagedTable } from './paged.js';
+import { savedViews } from './views.js';
 
 // The end of the server's message. Its start is Temporal's, with a position in an SQL statement that users never see.
 const SYNTAX_ERROR = /\((\d+) characters into the query(: expected .*)?\)$/;
 const EXCERPT_CHARS = 60;
+const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
 /**
- * Returns the parts of a list page below its header. The URL holds the `query`, the `status` and the `page`.
+ * Returns the parts of a list page below its header. The URL holds the `query`, `status`, `columns` and `page`.
  * @param {{params: Object, query: URLSearchParams, signal: AbortSignal}} context the page's context
  * @param {Object} list the options of `pagedTable`, and:
  * @param {string} list.section the page's path segment
@@ -24,11 +28,15 @@ const EXCERPT_CHARS = 60;
  * @param {(query: string, token?: string) => Promise<Object>} list.search takes the place of `load`
  * @param {string} [list.countMethod] the RPC that counts by status
  * @param {[string, string][]} [list.attributes] names and types to complete instead of those of workflows
+ * @param {boolean} [list.lacksCustomAttributes]
+ * @param {Child} [list.tools] further buttons beside the filter field
  */
 export function searchableList({ params: { namespace }, query: url, signal }, list) {
   const query = url.get('query')?.trim() ?? '';
   const status = list.countMethod ? url.get('status') : null;
-  const link = (changes) => href('namespaces', namespace, list.section, { query, status, ...changes });
+  const columns = url.get('columns');
+  const link = (changes) => href('namespaces', namespace, list.section, { query, status, columns, ...changes });
+  const views = savedViews(namespace, list.section, { query, status, columns }, link);
   const input = h('input', {
     type: 'search', class: 'mono', 'aria-label': 'Filter', 'data-focus': 'filter', value: query.replace(/\n/g, ' '),
     placeholder: `Filter, such as ${list.examples[0][1]}`,
@@ -52,13 +60,14 @@ export function searchableList({ params: { namespace }, query: url, signal }, li
       h('a', { class: 'button', href: link({ query: '', status: '' }) }, 'Clear the filter'))
     : list.empty());
   return [
-    searchForm(input, () => searchAttributes(namespace, list.attributes, signal), list.examples, link),
+    searchForm(input, () => searchAttributes(namespace, list, signal), list, link, views.button),
+    views.element,
     list.countMethod && statusCounts({ namespace, method: list.countMethod, query, status, link, signal }),
     pagedTable({ ...list, load, failed, empty, signal }),
   ];
 }
 
-function searchForm(input, loadAttributes, examples, link) {
+function searchForm(input, loadAttributes, list, link, saveButton) {
   let attributes = new Map();
   const choose = ({ label, start }) => {
     input.setRangeText(`${label} `, start, input.selectionEnd, 'end');
@@ -75,19 +84,24 @@ function searchForm(input, loadAttributes, examples, link) {
   });
   const onsubmit = (event) => {
     event.preventDefault();
-    navigate(link({ query: input.value.trim() }));
+    const text = input.value.trim();
+    navigate(link({ query: UUID.test(text) ? idQuery(list, text) : text }));
+  };
+  const build = async () => {
+    const built = await buildFilter(loadAttributes, input.value.trim());
+    if (built && input.isConnected) navigate(link({ query: built }));
   };
   return h('form', { class: 'row search', role: 'search', onsubmit }, icon('search'), box.element,
     button('Search', { type: 'submit', 'data-focus': 'search' }),
-    button('Examples', { kind: 'quiet', onclick: () => showExamples(examples, link) }));
+    button('Builder', { kind: 'quiet', title: 'Build a filter from a form', onclick: build }),
+    button('Examples', { kind: 'quiet', onclick: () => showExamples(list.examples, link) }), list.tools, saveButton);
 }
 
-async function searchAttributes(namespace, builtIn, signal) {
-  const { systemAttributes, customAttributes } = await rpc('ListSearchAttributes', { namespace }, { signal });
-  const named = (types) => Object.entries(types ?? {}).map(([name, at]) => [name, enumName(at, 'INDEXED_VALUE_TYPE')]);
-  const isRare = (name) => Number(/^(Temporal|Binary|Batcher|BuildIds)/.test(name));
-  const entries = [...(builtIn ?? named(systemAttributes)), ...named(customAttributes)];
-  return new Map(entries.sort(([a], [b]) => isRare(a) - isRare(b) || a.localeCompare(b)));
+/** Returns the query for a pasted id. A UUID may be the id of a run. */
+function idQuery({ idAttribute, attributes }, id) {
+  const own = `${idAttribute} STARTS_WITH ${quote(id)}`;
+  const hasRuns = attributes?.some(([name]) => name === 'RunId') ?? true;
+  return hasRuns && UUID.test(id) ? `RunId = ${quote(id.toLowerCase())} OR ${own}` : own;
 }
 
 function showExamples(examples, link) {
@@ -98,15 +112,15 @@ function showExamples(examples, link) {
       'Attribute names are case-sensitive. Press the down arrow in the filter field to see what can come next.')));
 }
 
-function filterError(error, query, { idAttribute }, link) {
+function filterError(error, query, list, link) {
   const [, offset, expected] = SYNTAX_ERROR.exec(error.message) ?? [];
   const message = offset ? `Syntax error${expected ?? ''}.` : error.message;
   const state = errorState({ message }, { title: 'The filter is not valid' });
   if (offset) state.append(excerpt([...query], Number(offset)));
   // A pasted id is the most common mistake.
   if (query && !/[=<>]|\s(in|is|between|starts_with|by)\s/i.test(query)) {
-    state.append(h('a', { href: link({ query: `${idAttribute} STARTS_WITH ${quote(query)}` }) },
-      `Search for ids that start with ${truncate(query, 60)}`));
+    state.append(h('a', { href: link({ query: idQuery(list, query) }) },
+      `Search for ${UUID.test(query) ? 'the id' : 'ids that start with'} ${truncate(query, 60)}`));
   }
   return state;
 }

@@ -7,8 +7,11 @@ import { enumName, formatTime, truncate } from '../../lib/format.js';
 import { encodeInput } from '../../lib/payloads.js';
 import { navigate, runHref } from '../../lib/router.js';
 import { button, download, errorText, formDialog, idText, keyValues, toast } from '../../lib/ui.js';
+import { startWorkflow } from '../start/dialog.js';
+import { attributesOf } from './events.js';
 import { endsTask } from './history.js';
 import { INPUT_FIELD, loadMetadata } from './query-tab.js';
+import { sendUpdate } from './update.js';
 
 /** The reset dialog offers the first workflow task and this many of the last. The History tab offers all. */
 const RESET_POINTS_MAX = 200;
@@ -19,11 +22,17 @@ const downloading = new WeakSet();
 
 /** Returns the buttons of the page's header. One that cannot be used says why. */
 export function actionButtons(run) {
+  if (run.isImported) return null;
   const disabled = unavailable(run) ?? (run.isOpen ? null : 'The run has closed');
   const isCanceling = run.description?.workflowExtendedInfo?.cancelRequested;
   return [
     button('Download', { icon: 'download', title: 'Download the history as JSON', onclick: () => saveHistory(run) }),
+    button('Start again', {
+      title: 'Start a workflow like this one', disabled: denied(run.namespace, 'write'), onclick: () => startAgain(run),
+    }),
+    run.info.status.endsWith('_PAUSED') && button('Unpause', { icon: 'play', disabled, onclick: () => unpause(run) }),
     button('Signal', { disabled, onclick: () => signal(run) }),
+    button('Update', { disabled, onclick: () => sendUpdate(run) }),
     resetButton(run),
     button('Cancel', {
       disabled: disabled ?? (isCanceling && 'Cancellation has already been requested'), onclick: () => cancel(run),
@@ -40,6 +49,7 @@ export function resetButton(run, eventId) {
 }
 
 function unavailable(run) {
+  if (run.isImported) return 'The run was read from a file';
   return denied(run.namespace, 'write') ?? (run.isGone ? 'The run is no longer in the cluster' : null);
 }
 
@@ -72,6 +82,29 @@ function signal(run) {
       requestId: requestId({ signalName, input }), signalName, input: await encodeInput(input, run),
     }),
     done: 'Signal sent',
+  });
+}
+
+async function startAgain(run) {
+  try {
+    // The page's own copy of the event has labels that the codec server has decoded.
+    const request = { execution: run.execution, maximumPageSize: 1 };
+    const [first] = (await run.call('GetWorkflowExecutionHistory', request)).history.events;
+    await startWorkflow(run, { ...attributesOf(first), userMetadata: first.userMetadata }, { isCopy: true });
+  } catch (error) {
+    if (!isAbort(error)) toast(`The run's first event could not be read: ${errorText(error)}`, 'danger');
+  }
+}
+
+function unpause(run) {
+  const requestId = uuid();
+  return act(run, 'UnpauseWorkflowExecution', {
+    title: 'Unpause this run?',
+    explanation: 'Its tasks go to workers again.',
+    fields: [REASON_FIELD],
+    submitLabel: 'Unpause',
+    request: ({ reason }) => ({ ...run.execution, workflowExecution: undefined, requestId, reason }),
+    done: 'Run unpaused',
   });
 }
 

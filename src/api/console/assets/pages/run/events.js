@@ -1,7 +1,7 @@
 // Reduces a history event to the few fields that a row shows, so that a long history needs little memory.
 
 import { enumName, formatDuration, timeMs } from '../../lib/format.js';
-import { payloadValue } from '../../lib/payloads.js';
+import { decodePayload, payloadValue } from '../../lib/payloads.js';
 import { clip } from './phrase.js';
 
 /**
@@ -12,6 +12,7 @@ import { clip } from './phrase.js';
  * @property {string} category A key of `CATEGORIES`.
  * @property {string} name The activity type, signal name or the like. Empty if only the opening event has it.
  * @property {string} note One line of detail.
+ * @property {string} input The start of the arguments of an activity or the like, if they are plain JSON.
  * @property {boolean} hasSummary Whether the workflow's code wrote the note.
  * @property {number} opener The id of the event that began the same activity, timer or the like, or 0.
  * @property {boolean} failed Whether the event records a failure, a timeout or a termination.
@@ -34,6 +35,7 @@ export const CATEGORIES = {
 export const CLOSING = /^WORKFLOW_EXECUTION_(COMPLETED|FAILED|CANCELED|TERMINATED|TIMED_OUT|CONTINUED_AS_NEW)$/;
 
 const TEXT_MAX = 160;
+const INPUT_CHARS_MAX = 80;
 const CAUSES_MAX = 50;
 const PLAIN_JSON_CHARS_MAX = 100_000;
 const FAILURE_TYPES = /_(FAILED|TIMED_OUT|TERMINATED|REJECTED)$/;
@@ -59,6 +61,7 @@ export function summarize(event) {
     category,
     name: clip(nameOf(attributes), TEXT_MAX),
     note: clip(failure ? failureText(failure) : summary || noteOf(attributes), TEXT_MAX),
+    input: inputOf(attributes),
     hasSummary: summary !== '',
     opener: Number(scheduledEventId ?? initiatedEventId ?? acceptedEventId ?? startedEventId ?? 0),
     failed: failed || Boolean(failure),
@@ -90,6 +93,31 @@ export function attributesOfFailure(failure) {
   return { message, stackTrace: typeof stackTrace === 'string' ? stackTrace : '', isEncoded: false };
 }
 
+/**
+ * Reads a marker that an SDK wrote for a local activity or a patch. Each family of SDKs has its own layout.
+ * @returns {{kind: 'Local'|'Patch', name: string, id?: string, attempt?: number, from?: number, to?: number}|undefined}
+ *   times are in milliseconds. The Go SDK does not record when a local activity began
+ */
+export function markerOf({ markerName, details }) {
+  if (!markerName) return undefined;
+  const detail = (key) => plainJson(details?.[key]?.payloads?.[0]);
+  const named = (name, rest) => (typeof name === 'string' ? { name, ...rest } : undefined);
+  const ms = (time) => (time?.seconds ? time.seconds * 1000 + (time.nanos ?? 0) / 1e6 : undefined);
+  if (markerName === 'core_patch') return named(detail('patch-data')?.id ?? detail('patch_id'), { kind: 'Patch' });
+  if (markerName === 'Version') {
+    const id = detail('change-id') ?? detail('changeId');
+    return named(id && `${id}, version ${detail('version')}`, { kind: 'Patch' });
+  }
+  const data = detail('data') ?? {};
+  if (markerName === 'core_local_activity') {
+    const times = { from: ms(data.original_schedule_time), to: ms(data.complete_time) };
+    return named(data.activity_type, { kind: 'Local', id: data.activity_id, attempt: data.attempt, ...times });
+  }
+  if (markerName !== 'LocalActivity') return undefined;
+  const { firstSkd: from, atpt: attempt = data.Attempt } = detail('meta') ?? {};
+  return named(data.ActivityType ?? detail('type'), { kind: 'Local', attempt, from, to: detail('time') });
+}
+
 /** Returns the value of a small JSON payload, or `undefined` for any other. */
 export function plainJson(payload) {
   return payload?.data?.length < PLAIN_JSON_CHARS_MAX ? payloadValue(payload) : undefined;
@@ -113,17 +141,19 @@ function nameOf(attributes) {
     attributes.timerId ??
     update?.input?.name ??
     (attributes.operation && `${attributes.service}/${attributes.operation}`) ??
-    localActivityOf(attributes) ??
+    markerOf(attributes)?.name ??
     attributes.markerName
   );
 }
 
-/** Returns the type of the local activity that a marker records. Each family of SDKs has its own layout. */
-function localActivityOf({ markerName, details }) {
-  if (markerName !== 'core_local_activity' && markerName !== 'LocalActivity') return undefined;
-  const data = plainJson(details?.data?.payloads?.[0]);
-  const type = data?.activity_type ?? data?.ActivityType ?? plainJson(details?.type?.payloads?.[0]);
-  return typeof type === 'string' ? type : undefined;
+function inputOf({ input, acceptedRequest }) {
+  const { payloads = [input] } = input ?? acceptedRequest?.input?.args ?? {};
+  // Base64 has four characters for three bytes. A cut can split a character, so the shorter cuts are tried too.
+  const start = (payload) => [0, 4, 8, 12]
+    .map((less) => decodePayload({ ...payload, data: payload.data.slice(0, INPUT_CHARS_MAX * 2 - less) }))
+    .find(({ kind }) => kind === 'json')?.text;
+  const texts = payloads.slice(0, 5).filter((payload) => payload?.data).map(start).filter(Boolean);
+  return clip(texts.join(', ').replace(/\s+/g, ' '), INPUT_CHARS_MAX);
 }
 
 function summaryOf(event) {

@@ -7,6 +7,7 @@ import { card, icon } from '../../lib/ui.js';
 import { eventDetails } from './event-details.js';
 import { CATEGORIES } from './events.js';
 import { EVENTS_MAX } from './history.js';
+import { PayloadSearch } from './payload-search.js';
 import { VirtualList } from './virtual-list.js';
 
 const FILTERS = [
@@ -15,14 +16,17 @@ const FILTERS = [
   ...Object.entries(CATEGORIES).map(([key, { label }]) => [key, label]),
 ];
 const ORDERS = [['', 'Newest first'], ['oldest', 'Oldest first']];
+const CHOICES = ['type', 'search', 'payloads', 'order'];
 const typeNames = new Map();
 
 /**
  * Returns the tab's element, and a function that brings it up to date.
- * @param {URLSearchParams} query `type`, `search` and `order` choose the rows, and `event` names one to expand
+ * @param {URLSearchParams} query `type`, `search`, `payloads` and `order` choose the rows, and `event` names one to
+ *   expand
  */
 export function historyTab(run, query) {
-  const choice = Object.fromEntries(['type', 'search', 'order'].map((name) => [name, query.get(name) ?? '']));
+  const choice = Object.fromEntries(CHOICES.map((name) => [name, query.get(name) ?? '']));
+  const deep = new PayloadSearch(run, () => update());
   let linked = Number(query.get('event'));
   let shown;
   const status = h('span');
@@ -35,17 +39,18 @@ export function historyTab(run, query) {
   });
   const update = () => {
     const { history } = run;
-    const wanted = JSON.stringify([history.revision, history.isComplete, choice]);
+    deep.lookFor(choice.payloads ? wordsOf(choice.search) : []);
+    const wanted = JSON.stringify([history.revision, history.isComplete, choice, deep.progress]);
     if (shown === wanted) return;
     shown = wanted;
-    const ids = matchingIds(history, choice);
+    const ids = matchingIds(history, choice, deep);
     list.update(choice.order === 'oldest' ? ids : ids.reverse());
     if (linked && list.reveal(linked)) linked = 0;
-    empty.hidden = ids.length > 0 || !history.isComplete;
-    patch(status, progress(history) ?? countText(ids.length, history.length));
+    empty.hidden = ids.length > 0 || !history.isComplete || Boolean(deep.progress);
+    patch(status, progress(history) ?? deep.progress ?? countText(ids.length, history.length));
   };
   const oninput = ({ target }) => {
-    choice[target.name] = target.value;
+    choice[target.name] = target.type === 'checkbox' && !target.checked ? '' : target.value;
     setQuery({ ...choice, event: '' });
     list.element.scrollTop = 0;
     update();
@@ -55,6 +60,9 @@ export function historyTab(run, query) {
       type: 'search', name: 'search', value: choice.search, placeholder: 'Name, type or ID', oninput,
       'aria-label': 'Search events',
     }),
+    h('label', { class: 'row hint' },
+      h('input', { type: 'checkbox', name: 'payloads', checked: Boolean(choice.payloads), oninput }),
+      'In payloads too'),
     select({ name: 'type', value: choice.type, 'aria-label': 'Event type', oninput }, FILTERS),
     select({ name: 'order', value: choice.order, 'aria-label': 'Order', oninput }, ORDERS),
   ];
@@ -80,11 +88,16 @@ function countText(matching, all) {
   return matching === all ? plural(all, 'event') : `${formatCount(matching)} of ${plural(all, 'event')}`;
 }
 
-function matchingIds(history, { type, search }) {
-  const words = search.toLowerCase().split(/\s+/).filter(Boolean);
+/** Splits the text of a search into words in lower case. */
+export function wordsOf(text) {
+  return text.toLowerCase().split(/\s+/).filter(Boolean);
+}
+
+function matchingIds(history, { type, search }, deep) {
+  const words = wordsOf(search);
   const hasWords = (entry) => {
     const text = `${typeName(entry)} ${nameOf(history, entry)} ${entry.note}`.toLowerCase();
-    return words.every((word) => word === String(entry.id) || text.includes(word));
+    return words.every((word) => word === String(entry.id) || text.includes(word) || deep.has(entry.id, word));
   };
   const hasType = (entry) => !type || (type === 'failed' ? entry.failed : entry.category === type);
   const entries = history.entries.filter((entry) => hasType(entry) && (words.length === 0 || hasWords(entry)));
@@ -100,7 +113,7 @@ function cells(history, entry) {
     h('span', { class: [`run-kind-${entry.category}`, entry.failed && 'run-failed'] },
       h('i', { class: 'run-dot' }), typeName(entry)),
     h('span', null, name),
-    h('span', { class: 'muted' }, entry.note),
+    h('span', { class: 'muted' }, [entry.note, entry.input].filter(Boolean).join(' · ')),
   ];
 }
 

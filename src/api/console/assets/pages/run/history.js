@@ -49,10 +49,12 @@ export class History {
   /** The error of the last read, if it failed. */
   error;
 
+  #call;
   #request;
   #signal;
   #changed;
   #hasTail = false;
+  #sdk = {};
   #token;
   /** The first event id and the token of each page. */
   #pages = [];
@@ -63,8 +65,10 @@ export class History {
    * Starts reading, until `signal` aborts.
    * @param {{namespace: string, execution: object}} request
    * @param {() => void} changed called after each read
+   * @param {object[]} [imported] events to read in place of the node's
    */
-  constructor(request, signal, changed) {
+  constructor(request, signal, changed, imported) {
+    this.#call = imported ? (method, { nextPageToken }) => importedPage(imported, method, nextPageToken) : rpc;
     this.#request = { ...request, maximumPageSize: PAGE_EVENTS };
     this.#signal = signal;
     this.#changed = changed;
@@ -75,6 +79,17 @@ export class History {
   /** Whether every known event has been read. */
   get isComplete() {
     return this.#hasTail && this.loaded >= this.length;
+  }
+
+  /** The name and version of the SDK that ran the last workflow task before the gap. Empty if it is unknown. */
+  get sdk() {
+    return [this.#sdk.name, this.#sdk.version].filter(Boolean).join(' ');
+  }
+
+  /** Reads the rest of the page that has the event `id`, which is at most `loaded`. Throws an `ApiError`. */
+  async eventsFrom(id) {
+    const { token } = this.#pages.findLast(({ firstId }) => firstId <= id);
+    return eventsOf(await this.#page(token, { waitNewEvent: true })).filter(({ eventId }) => Number(eventId) >= id);
   }
 
   /** Returns the whole event of an entry. Throws an `ApiError` if it cannot be read. */
@@ -147,7 +162,7 @@ export class History {
 
   #page(nextPageToken, options, signal = this.#signal) {
     const request = { ...this.#request, ...options, nextPageToken };
-    return rpc('GetWorkflowExecutionHistory', request, { signal, timeoutMs: PAGE_TIMEOUT_MS });
+    return this.#call('GetWorkflowExecutionHistory', request, { signal, timeoutMs: PAGE_TIMEOUT_MS });
   }
 
   async #shownPage(token, signal) {
@@ -155,7 +170,8 @@ export class History {
   }
 
   async #tail() {
-    return this.#decode(await rpc('GetWorkflowExecutionHistoryReverse', this.#request, { signal: this.#signal }));
+    const options = { signal: this.#signal };
+    return this.#decode(await this.#call('GetWorkflowExecutionHistoryReverse', this.#request, options));
   }
 
   #decode(response) {
@@ -174,6 +190,9 @@ export class History {
     this.loaded = entry.id;
     this.spans.add(entry, event);
     if (attributes.cause === 'WORKFLOW_TASK_FAILED_CAUSE_RESET_WORKFLOW') this.reset = attributes;
+    // SDKs report their name and their version only when each has changed.
+    const { sdkName, sdkVersion } = attributes.sdkMetadata ?? {};
+    this.#sdk = { name: sdkName || this.#sdk.name, version: sdkVersion || this.#sdk.version };
     if (entry.id === 1 || /^(UPSERT|WORKFLOW_PROPERTIES)_/.test(entry.type)) {
       this.memo = { ...this.memo, ...(attributes.memo ?? attributes.upsertedMemo)?.fields };
       this.searchAttributes = { ...this.searchAttributes, ...attributes.searchAttributes?.indexedFields };
@@ -225,6 +244,15 @@ export function isFinal(error) {
 /** Returns why the workflow is quarantined, if `error` says that it is. */
 export function quarantineOf(error) {
   return /^the workflow is quarantined: (.*)/s.exec(error?.message)?.[1];
+}
+
+/** Responds as the node would. The events are copied, because `decodeLabels` changes them. */
+async function importedPage(events, method, start = 0) {
+  // Lets the browser paint and take input between pages.
+  await new Promise((resolve) => setTimeout(resolve));
+  const end = start + PAGE_EVENTS;
+  if (method.endsWith('Reverse')) return { history: { events: structuredClone(events.slice(-PAGE_EVENTS)) } };
+  return { history: { events: structuredClone(events.slice(start, end)) }, nextPageToken: end < events.length && end };
 }
 
 function eventsOf(response) {

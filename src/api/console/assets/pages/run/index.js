@@ -11,6 +11,7 @@ import { actionButtons } from './actions.js';
 import { historyTab } from './history-tab.js';
 import { overviewTab } from './overview-tab.js';
 import { queryTab } from './query-tab.js';
+import { relationshipsTab } from './relationships-tab.js';
 import { Run } from './run.js';
 import { statusBanner } from './status.js';
 import { summary } from './summary.js';
@@ -18,14 +19,15 @@ import { summary } from './summary.js';
 const TABS = new Map([
   ['overview', { label: 'Overview', create: overviewTab }],
   ['history', { label: 'History', create: historyTab }],
-  ['query', { label: 'Query', create: queryTab }],
+  ['relationships', { label: 'Relationships', create: relationshipsTab, needsCluster: true }],
+  ['query', { label: 'Query', create: queryTab, needsCluster: true }],
 ]);
 /** The least time between two updates, which leaves the browser time for input while a long history loads. */
 const UPDATE_PAUSE_MS = 100;
 /** Durations and the timeline advance this often. */
 const TICK_MS = 1000;
 
-/** Shows the run `params.runId` of `params.workflowId`, or its latest run. */
+/** Shows the run `params.runId` of `params.workflowId`, its latest run, or the imported history `params.events`. */
 export function render(root, { params, query, signal }) {
   const changed = throttle(() => signal.aborted || update());
   const run = new Run(params, signal, changed);
@@ -54,12 +56,15 @@ function heading(run, isShown) {
     title: workflowId,
     crumbs: [
       { label: 'Workflows', href: href('namespaces', namespace, 'workflows') },
-      { label: 'Runs with this ID', href: allRunsHref(run) },
+      run.isImported
+        ? { label: 'Import another history', href: href('namespaces', namespace, 'import') }
+        : { label: 'Runs with this ID', href: allRunsHref(run) },
     ],
     badges: [
       copyButton(workflowId, 'Copy the workflow ID'),
       isShown && statusBadge(run.info.status),
       isShown && run.history.isArchived && badge('Archived'),
+      run.isImported && badge('Imported'),
     ],
     actions: isShown && actionButtons(run),
   });
@@ -81,19 +86,19 @@ function allRunsHref({ namespace, workflowId, history }) {
 
 /** Switches tabs without navigating, because that would read the history again. A tab is created at its first use. */
 function tabPanel(run, initial, query) {
-  let current = TABS.has(initial) ? initial : query.has('event') ? 'history' : 'overview';
+  const offered = new Map([...TABS].filter(([, tab]) => !(run.isImported && tab.needsCluster)));
+  let current = offered.has(initial) ? initial : query.has('event') ? 'history' : 'overview';
   const created = new Map();
   const bar = h('div');
   const element = h('div', { class: 'stack' }, bar);
   const onselect = (id) => {
     current = id;
-    const path = ['namespaces', run.namespace, 'workflows', run.workflowId, run.runId];
-    if (run.runId) history.replaceState(history.state, '', href(...path, id === 'overview' ? undefined : id));
+    history.replaceState(history.state, '', run.tabHref(id));
     update();
   };
   const update = () => {
     const count = (id) => (id === 'history' ? formatCount(run.info.historyLength) : undefined);
-    const items = [...TABS].map(([id, { label }]) => ({ id, label, count: count(id) }));
+    const items = [...offered].map(([id, { label }]) => ({ id, label, count: count(id) }));
     patch(bar, tabs({ label: 'Run', current, items, onselect }));
     if (!created.has(current)) {
       created.set(current, TABS.get(current).create(run, query));

@@ -2,10 +2,13 @@
 
 import { h } from '../../lib/dom.js';
 import { formatCount, formatDuration } from '../../lib/format.js';
-import { badge, card, idText, keyValues, loadingState, statusBadge, time } from '../../lib/ui.js';
+import { badge, button, card, idText, keyValues, loadingState, statusBadge, time } from '../../lib/ui.js';
+import { activityButtons } from '../activity-actions.js';
 import { attributesOf } from './events.js';
 import { timeline } from './timeline.js';
-import { failureView, fieldsView, mapView, patchIfChanged, payloads, queueLink, shortPayload } from './values.js';
+import {
+  failureView, fieldsView, mapView, patchIfChanged, payloads, queueLink, shortPayload, userMetadataView,
+} from './values.js';
 
 const PENDING_MAX = 20;
 
@@ -13,24 +16,34 @@ const PENDING_MAX = 20;
 export function overviewTab(run) {
   const chart = timeline(run);
   const [pending, data, metadata, callbacks] = ['', 'columns', 'columns', ''].map((name) => h('div', { class: name }));
+  const about = h('div');
+  let limit = PENDING_MAX;
+  const showMore = () => {
+    limit += PENDING_MAX;
+    update();
+  };
   const update = () => {
     const { description, history, info, isOpen } = run;
     // A closed run still lists the activities that were pending, but they never run again.
     const activities = isOpen ? description.pendingActivities ?? [] : [];
-    const shown = activities.toSorted((a, b) => b.attempt - a.attempt).slice(0, PENDING_MAX);
-    const maps = [info.memo?.fields, info.searchAttributes?.indexedFields, description.executionConfig?.userMetadata];
+    const shown = activities.toSorted((a, b) => b.attempt - a.attempt).slice(0, limit);
+    const maps = [info.memo?.fields, info.searchAttributes?.indexedFields];
+    const { userMetadata = {} } = description.executionConfig ?? {};
+    patchIfChanged(about, userMetadata, () => (userMetadata.summary || userMetadata.details) &&
+      card({ title: 'User metadata' }, userMetadataView(run, userMetadata)));
     chart.update();
-    patchIfChanged(pending, [shown, activities.length], () => pendingCard(run, shown, activities.length));
+    patchIfChanged(pending, [shown, activities.length], () => pendingCard(run, shown, activities.length, showMore));
     patchIfChanged(data, [history.first?.eventId, history.closing?.eventId, isOpen], () => dataCards(run));
     patchIfChanged(metadata, maps, () => metadataCards(run, maps));
     patchIfChanged(callbacks, description.callbacks ?? [], () => callbacksCard(run, description.callbacks));
   };
-  return { element: h('div', { class: 'stack' }, chart.element, pending, data, metadata, callbacks), update };
+  return { element: h('div', { class: 'stack' }, about, chart.element, pending, data, metadata, callbacks), update };
 }
 
-function pendingCard(run, shown, count) {
+function pendingCard(run, shown, count, showMore) {
   const subtitle = count > shown.length && `${shown.length} of ${formatCount(count)}, those with most attempts first`;
-  return count > 0 && card({ title: 'Pending activities', subtitle, flush: true },
+  const actions = subtitle && button('Show more', { small: true, onclick: showMore });
+  return count > 0 && card({ title: 'Pending activities', subtitle, actions, flush: true },
     shown.map((activity) => pendingActivity(run, activity)));
 }
 
@@ -40,7 +53,8 @@ function pendingActivity(run, activity) {
   const timeout = (value) => value && value !== '0s' && formatDuration(value);
   return h('div', { class: 'run-pending', key: activity.activityId },
     h('div', { class: 'row' }, h('h3', null, idText(activity.activityType?.name)), statusBadge(activity.state),
-      attempt > 1 && badge(`Attempt ${attempt}${maximumAttempts ? ` of ${maximumAttempts}` : ''}`, 'warning')),
+      attempt > 1 && badge(`Attempt ${attempt}${maximumAttempts ? ` of ${maximumAttempts}` : ''}`, 'warning'),
+      h('span', { class: 'row push' }, activityButtons(run, activity))),
     h('div', { class: 'columns' },
       keyValues([
         ['Activity ID', idText(activity.activityId)],
@@ -65,14 +79,14 @@ function dataCards(run) {
   const title = (input && 'Input of the next run') || (details && 'Details') || 'Result';
   return [
     card({ title: 'Input' }, first ? view(run.start.input, 'The run has no input.') : loadingState()),
-    card({ title }, closing || run.isOpen
+    card({ title }, closing || run.isOpen || run.isImported
       ? view(result ?? details ?? input, run.isOpen ? 'The run has not finished.' : 'The run has no result.')
       : loadingState()),
   ];
 }
 
 function metadataCards(run, maps) {
-  return ['Memo', 'Search attributes', 'User metadata'].map((title, index) =>
+  return ['Memo', 'Search attributes'].map((title, index) =>
     Object.keys(maps[index] ?? {}).length > 0 &&
     card({ title }, mapView(maps[index], (payload) => shortPayload(run, payload))));
 }

@@ -3,7 +3,8 @@
 import { Code, isAbort } from '../../lib/api.js';
 import { h, replace } from '../../lib/dom.js';
 import { truncate } from '../../lib/format.js';
-import { applyCodec, codeBlock, encodeInput, payloadValue } from '../../lib/payloads.js';
+import { markdownView } from '../../lib/markdown.js';
+import { codeBlock, decodeValue, encodeInput } from '../../lib/payloads.js';
 import { button, card, emptyState, errorText, field, loadingState, notice, poll, time } from '../../lib/ui.js';
 import { payloads } from './values.js';
 
@@ -13,18 +14,19 @@ const METADATA_RETRY_MS = 10_000;
 const HANDLERS_MAX = 200;
 const INPUT_HELP = 'JSON. For several arguments, put each on its own line.';
 
-/** The form field for the arguments of a signal or query. */
+/** The form field for the arguments of a signal, an update or a query. */
 export const INPUT_FIELD = { name: 'input', label: 'Input', type: 'textarea', help: INPUT_HELP };
 
 /**
  * Asks a worker about the workflow. Everything is empty if no worker responds, or its SDK is too old.
- * @returns {Promise<{signals: string[], queries: string[], details: string, mayRetry: boolean}>}
+ * @returns {Promise<{signals: string[], queries: string[], updates: string[], mayRetry: boolean,
+ *   details: {text: string, isPrivate: boolean}|null}>}
  */
-export async function loadMetadata(run) {
-  let metadata;
+export async function loadMetadata(run, options) {
+  let metadata, isPrivate;
   let mayRetry = false;
   try {
-    metadata = await valueOf(run, await runQuery(run, METADATA));
+    ({ value: metadata, isPrivate } = await valueOf(run, await runQuery(run, METADATA, undefined, options)));
   } catch (error) {
     mayRetry = Boolean(error.transient);
   }
@@ -36,7 +38,8 @@ export async function loadMetadata(run) {
   return {
     signals: names(definition?.signalDefinitions),
     queries: names(definition?.queryDefinitions),
-    details: typeof details === 'string' ? details : '',
+    updates: names(definition?.updateDefinitions),
+    details: typeof details === 'string' && details !== '' ? { text: details, isPrivate } : null,
     mayRetry,
   };
 }
@@ -72,7 +75,7 @@ export function queryTab(run, query) {
     const metadata = await loadMetadata(run);
     replace(handlers, metadata.queries.map((name) =>
       button(truncate(name, 40), { small: true, icon: 'play', onclick: () => choose(name) })));
-    replace(details, metadata.details && card({ title: 'Current details' }, codeBlock(metadata.details)));
+    replace(details, metadata.details && card({ title: 'Current details' }, markdownView(metadata.details, run)));
     return metadata.mayRetry;
   }, METADATA_RETRY_MS, run.signal);
   if (query.has('stack')) ask(STACK_TRACE);
@@ -83,7 +86,7 @@ export function queryTab(run, query) {
 async function resultView(run, type, input) {
   try {
     const result = await runQuery(run, type, await encodeInput(input, run));
-    const trace = type === STACK_TRACE && (await valueOf(run, result));
+    const trace = type === STACK_TRACE && (await valueOf(run, result)).value;
     return [
       h('p', { class: 'hint' }, truncate(type, 100), ' at ', time(run.now, { date: false })),
       typeof trace === 'string' ? codeBlock(trace || 'The stack is empty.') : payloads(run, result),
@@ -95,13 +98,13 @@ async function resultView(run, type, input) {
   }
 }
 
-async function runQuery(run, queryType, queryArgs) {
-  const response = await run.call('QueryWorkflow', { execution: run.execution, query: { queryType, queryArgs } });
+async function runQuery(run, queryType, queryArgs, options) {
+  const request = { execution: run.execution, query: { queryType, queryArgs } };
+  const response = await run.call('QueryWorkflow', request, options);
   if (response.queryRejected) throw new Error('The run does not accept queries while it is paused.');
   return response.queryResult;
 }
 
 async function valueOf(run, result) {
-  const [payload] = await applyCodec('decode', result?.payloads?.slice(0, 1) ?? [], run);
-  return payloadValue(payload);
+  return result?.payloads ? decodeValue(result.payloads[0], run) : {};
 }

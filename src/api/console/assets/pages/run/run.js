@@ -5,17 +5,24 @@
 import { Code, isAbort, loadSession, rpc, serverNow, session } from '../../lib/api.js';
 import { timeMs } from '../../lib/format.js';
 import { decodeLabels } from '../../lib/payloads.js';
+import { href } from '../../lib/router.js';
 import { poll } from '../../lib/ui.js';
 import { queueKey } from './dispatch.js';
 import { CLOSING, attributesOf } from './events.js';
 import { History, isFinal, quarantineOf } from './history.js';
-import { explain, isOpen, readyTasks } from './waiting.js';
+import { loadMetadata } from './query-tab.js';
+import { TONES, explain, isOpen, readyTasks } from './waiting.js';
 
 const REFRESH_MS = 2000;
 /** Bounds the calls of one refresh. A task on a further queue gets a general explanation. */
 const QUEUES_MAX = 6;
 const FAIRNESS_KEYS_MAX = 50;
 const QUEUE_TIMEOUT_MS = 5000;
+/** How many descendants are checked for problems. The oldest come first, because a stuck child outlasts the others. */
+const CHILDREN_MAX = 8;
+/** The least time between two checks of the children, and between two queries for the current details. */
+const SLOW_REFRESH_MS = 5000;
+const METADATA_TIMEOUT_MS = 15_000;
 
 /** One run of a workflow. Its public fields are for reading. */
 export class Run {
@@ -23,24 +30,38 @@ export class Run {
   history;
   /** Whether the cluster does not have the run. Its history may still be in the archive. */
   isGone = false;
+  /** Whether the history comes from a file. The run then counts as gone. */
+  isImported = false;
+  /** What a worker last said about the open run; see `loadMetadata`. */
+  metadata;
 
   #runId;
   #changed;
   #description;
   #error;
-  #queues = {};
-  #limits = {};
+  /** The `queues` and `limits` of the run's ready tasks. */
+  #dispatch = { queues: {}, limits: {} };
+  #children = {};
+  #childrenDue = 0;
+  /** The id of the workflow task that `metadata` reflects, and when a worker may be asked again. */
+  #asked = { taskId: 0, due: 0 };
   /** How far time skipping has moved the run's clock ahead, in milliseconds. */
   #skipped = 0;
 
   /**
-   * Loads the run, or the workflow's latest if there is no run id, until `signal` aborts.
+   * Loads the run, or the workflow's latest if there is no run id, until `signal` aborts. With `events`, it shows
+   * that history instead.
    * @param {() => void} changed called whenever something has been read
    */
-  constructor({ namespace, workflowId, runId }, signal, changed) {
+  constructor({ namespace, workflowId, runId, events }, signal, changed) {
     Object.assign(this, { namespace, workflowId, signal });
     this.#runId = runId;
     this.#changed = changed;
+    if (events) {
+      Object.assign(this, { isGone: true, isImported: true });
+      this.#readHistory(events);
+      return;
+    }
     /** Reads the description again now. */
     this.refresh = poll(() => this.#describe(), REFRESH_MS, signal);
     if (runId) this.#readHistory();
@@ -59,7 +80,7 @@ export class Run {
 
   /** The response of `DescribeWorkflowExecution`, or as much of it as the history tells. Unset while it loads. */
   get description() {
-    return this.isGone ? describeFromHistory(this.history) : this.#description;
+    return this.isGone ? describeFromHistory(this) : this.#description;
   }
 
   /** The description's `WorkflowExecutionInfo`. */
@@ -89,6 +110,7 @@ export class Run {
 
   /** The current time on the run's clock, in milliseconds. */
   get now() {
+    if (this.isImported) return this.history.entries.at(-1)?.time;
     return serverNow() + this.#skipped;
   }
 
@@ -105,9 +127,16 @@ export class Run {
       start,
       taskFailure: history?.taskFailure,
       open: history?.isComplete ? [...history.spans.open] : undefined,
-      queues: this.#queues,
-      limits: this.#limits,
+      children: this.#children,
+      ...this.#dispatch,
     });
+  }
+
+  /** Returns the path of one of the page's tabs, with the parameters in `query`. */
+  tabHref(tab, query = {}) {
+    if (this.isImported) return href('namespaces', this.namespace, 'import', tab, query);
+    const rest = this.runId ? [this.runId, tab === 'overview' ? undefined : tab] : [];
+    return href('namespaces', this.namespace, 'workflows', this.workflowId, ...rest, query);
   }
 
   /** Calls a method in the run's namespace, with the options of `rpc`. */
@@ -129,8 +158,13 @@ export class Run {
       return !isFinal(error);
     }
     this.#changed();
-    await this.#inspectQueues();
+    // The session tells whether the cluster is still held.
+    if (session().held) await loadSession({ signal: this.signal }).catch(() => undefined);
+    this.#dispatch = await this.#inspectQueues(this.#description);
     this.#changed();
+    // Neither may delay the next description.
+    this.#refreshChildren();
+    this.#refreshMetadata();
     return this.reasons().length > 0;
   }
 
@@ -143,17 +177,61 @@ export class Run {
     this.#readHistory();
   }
 
-  #readHistory() {
+  #readHistory(events) {
     this.history ??= new History({ namespace: this.namespace, execution: this.execution }, this.signal, () => {
       if (this.history.length > Number(this.#description?.workflowExecutionInfo.historyLength)) this.refresh();
       this.#changed();
-    });
+      this.#refreshMetadata();
+    }, events);
   }
 
-  /** Asks why the ready tasks wait. A call that fails only makes the explanation less specific. */
-  async #inspectQueues() {
+  /** Only a workflow task can change the current details, so an idle run is queried once. */
+  async #refreshMetadata() {
+    const taskId = this.history.lastTaskId;
+    const isIdle = this.isOpen && !this.#description.pendingWorkflowTask && !this.history.taskFailure;
+    if (!isIdle || taskId === this.#asked.taskId || performance.now() < this.#asked.due) return;
+    this.#asked = { taskId, due: Infinity };
+    this.metadata = await loadMetadata(this, { timeoutMs: METADATA_TIMEOUT_MS });
+    this.#asked.due = performance.now() + SLOW_REFRESH_MS;
+    this.#changed();
+  }
+
+  async #refreshChildren() {
+    if (!this.isOpen || !this.#description.pendingChildren || performance.now() < this.#childrenDue) return;
+    this.#childrenDue = Infinity;
+    this.#children = await this.#inspectChildren(this.#description, { left: CHILDREN_MAX });
+    this.#childrenDue = performance.now() + SLOW_REFRESH_MS;
+    this.#changed();
+  }
+
+  /** Returns the most urgent problem of each child that has one, by its run id in `parent`. */
+  async #inspectChildren(parent, budget) {
+    const started = (parent.pendingChildren ?? []).filter((child) => child.runId);
+    const chosen = started.sort((a, b) => a.initiatedId - b.initiatedId).slice(0, budget.left);
+    budget.left -= chosen.length;
+    const problems = await Promise.all(chosen.map(async ({ workflowId, runId }) => {
+      // The latest run, because the child may have been retried or have continued as new.
+      const description = await this.#ask('DescribeWorkflowExecution', { execution: { workflowId } });
+      const parentId = description?.workflowExecutionInfo.parentExecution?.workflowId;
+      if (parentId !== parent.workflowExecutionInfo.execution.workflowId || !isOpen(description)) return [];
+      const [dispatch, children] = await Promise.all([
+        this.#inspectQueues(description), this.#inspectChildren(description, budget), decodeLabels(description, this),
+      ]);
+      const [reason] = explain({ now: serverNow(), description, children, ...dispatch });
+      return TONES[reason.kind] === 'info' ? [] : [[runId, reason]];
+    }));
+    return Object.fromEntries(problems.flat());
+  }
+
+  /** A call that fails only makes the explanation less specific. */
+  #ask(method, request) {
+    return this.call(method, request, { timeoutMs: QUEUE_TIMEOUT_MS }).catch(() => undefined);
+  }
+
+  /** Asks why the ready tasks of a run wait. */
+  async #inspectQueues(description) {
     const [queues, limits] = [{}, {}];
-    const ask = (method, request) => this.call(method, request, { timeoutMs: QUEUE_TIMEOUT_MS }).catch(() => undefined);
+    const ask = (method, request) => this.#ask(method, request);
     const inspect = async ([key, tasks]) => {
       const [{ type, queue }] = tasks;
       const taskQueueType = `TASK_QUEUE_TYPE_${type.toUpperCase()}`;
@@ -163,25 +241,22 @@ export class Run {
         type === 'activity' && ask('DescribeConcurrencyLimit', { taskQueue: queue, fairnessKeys }),
       ]);
     };
-    await Promise.all([
-      ...[...Map.groupBy(readyTasks(this.#description), queueKey)].slice(0, QUEUES_MAX).map(inspect),
-      // The session tells whether the cluster is still held.
-      session().held && loadSession({ signal: this.signal }).catch(() => undefined),
-    ]);
-    [this.#queues, this.#limits] = [queues, limits];
+    await Promise.all([...Map.groupBy(readyTasks(description), queueKey)].slice(0, QUEUES_MAX).map(inspect));
+    return { queues, limits };
   }
 }
 
-function describeFromHistory({ first, closing, length, memo, searchAttributes }) {
-  if (!first || !closing) return undefined;
+function describeFromHistory({ history: { first, closing, length, memo, searchAttributes }, isImported }) {
+  if (!first || !(closing || isImported)) return undefined;
   const start = attributesOf(first);
+  const status = closing ? CLOSING.exec(closing.eventType.replace('EVENT_TYPE_', ''))[1] : 'UNFINISHED';
   return {
     executionConfig: { userMetadata: first.userMetadata },
     workflowExecutionInfo: {
       type: start.workflowType,
-      status: `WORKFLOW_EXECUTION_STATUS_${CLOSING.exec(closing.eventType.replace('EVENT_TYPE_', ''))[1]}`,
+      status: `WORKFLOW_EXECUTION_STATUS_${status}`,
       startTime: first.eventTime,
-      closeTime: closing.eventTime,
+      closeTime: closing?.eventTime,
       taskQueue: start.taskQueue?.name,
       historyLength: length,
       parentExecution: start.parentWorkflowExecution,

@@ -1,7 +1,7 @@
 // Folds a run's events into the rows of its timeline: one span for each activity, timer, child, signal and so on.
 
 import { durationMs } from '../../lib/format.js';
-import { attributesOf } from './events.js';
+import { attributesOf, markerOf } from './events.js';
 
 /**
  * Times are milliseconds since the Unix epoch.
@@ -14,6 +14,7 @@ import { attributesOf } from './events.js';
  * @property {number} [attempt]
  * @property {number} [due] When a timer fires.
  * @property {string} [activityId]
+ * @property {string} [kind] What a marker records: "Local" or "Patch".
  */
 
 /** The event types that open a span, each with whether the span begins in a queue. */
@@ -29,6 +30,14 @@ const OPENERS = new Map([
 const INSTANTS = new Set(['WORKFLOW_EXECUTION_SIGNALED', 'MARKER_RECORDED', 'WORKFLOW_EXECUTION_CANCEL_REQUESTED']);
 const OUTCOME = /(?<!CANCEL_REQUEST)_(COMPLETED|FAILED|TIMED_OUT|CANCELED|TERMINATED|FIRED)$/;
 
+/** Returns the span of a single event. A local activity's marker is written after the activity has ended. */
+function finished(entry, { kind, attempt, from, to } = {}) {
+  const outcome = entry.failed ? 'FAILED' : kind === 'Local' ? 'COMPLETED' : undefined;
+  // The worker's clock may differ from ours, so only the length is taken from the marker.
+  const started = entry.time - (to > from ? to - from : 0);
+  return { entry, eventIds: [entry.id], kind, attempt, started, ended: entry.time, outcome };
+}
+
 /** The spans of one run. */
 export class Spans {
   /** @type {Map<number, Span>} By the id of the opening event, in that order. */
@@ -40,8 +49,7 @@ export class Spans {
   add(entry, event) {
     const attributes = attributesOf(event);
     if (INSTANTS.has(entry.type)) {
-      const outcome = entry.failed ? 'FAILED' : undefined;
-      this.all.set(entry.id, { entry, eventIds: [entry.id], started: entry.time, ended: entry.time, outcome });
+      this.all.set(entry.id, finished(entry, markerOf(attributes)));
     } else if (OPENERS.has(entry.type)) {
       this.#begin(entry, attributes);
     } else if (this.all.has(entry.opener)) {

@@ -2,23 +2,27 @@
 
 import { h, patch } from '../../lib/dom.js';
 import { enumName, formatCount, formatRelative } from '../../lib/format.js';
+import { markdownView } from '../../lib/markdown.js';
 import { href, runHref } from '../../lib/router.js';
 import { errorText, icon, notice, time } from '../../lib/ui.js';
+import { activityButtons } from '../activity-actions.js';
 import { attributesOf, failureText } from './events.js';
 import { isFinal } from './history.js';
-import { name, say } from './phrase.js';
+import { clip, name, say } from './phrase.js';
 import { failureView, patchIfChanged } from './values.js';
 import { TONES } from './waiting.js';
 
 const OTHERS_MAX = 20;
+const HANDLERS_MAX = 8;
 const ICONS = { danger: 'error', warning: 'warning', info: 'clock' };
 /** A time that is nearer than this is shown without its date. */
 const NEAR_MS = 12 * 3_600_000;
 
 /** Returns the banner's element, and a function that brings it up to date. */
 export function statusBanner(run) {
-  const [notices, mark, lead, failure, others] = Array.from({ length: 5 }, () => h('div'));
-  const banner = h('section', { 'aria-label': 'Status' }, mark, h('div', { class: 'grow' }, lead, failure, others));
+  const [notices, mark, lead, details, failure, others] = Array.from({ length: 6 }, () => h('div'));
+  const banner = h('section', { 'aria-label': 'Status' }, mark,
+    h('div', { class: 'grow' }, lead, details, failure, others));
   const update = () => {
     const reasons = [...outcome(run), ...run.reasons()];
     const [first, ...rest] = reasons;
@@ -29,7 +33,9 @@ export function statusBanner(run) {
     const tone = first.tone ?? TONES[first.kind];
     banner.className = `notice run-status tone-${tone}`;
     patch(mark, icon(ICONS[tone]));
-    patch(lead, h('p', { class: 'run-sentence' }, sentence(run, first.text)), advice(run, first));
+    patch(lead, h('p', { class: 'run-sentence' }, sentence(run, first.text)), advice(run, first),
+      first.activity && tone !== 'info' && h('div', { class: 'row run-fixes' }, activityButtons(run, first.activity)));
+    patch(details, run.isOpen && run.metadata && workerNotes(run, first));
     patchIfChanged(failure, first.failure ?? null, () => first.failure && h('details', { open: !run.isOpen },
       h('summary', null, 'Failure details'), failureView(run, first.failure)));
     patch(others, rest.length > 0 && otherReasons(run, rest));
@@ -38,7 +44,22 @@ export function statusBanner(run) {
   return { element, update };
 }
 
+/** Returns what the workflow's own code says about its state, and the messages that it takes. */
+function workerNotes(run, { kind }) {
+  const { details, signals, updates } = run.metadata;
+  const list = (label, names) => names.length > 0 &&
+    [label, names.slice(0, HANDLERS_MAX).map((text) => [' ', h('code', null, clip(text, 60))]),
+      names.length > HANDLERS_MAX && ' …', ' '];
+  return [
+    details && h('div', { class: 'run-details', role: 'group', 'aria-label': 'Current details' },
+      markdownView(details, run)),
+    ['timer', 'message'].includes(kind) &&
+      h('p', { class: 'run-advice' }, list('Signals:', signals), list('Updates:', updates)),
+  ];
+}
+
 function noticeOf(run) {
+  if (run.isImported) return notice('neutral', 'This history was read from a file, which stays in your browser.');
   if (run.error && !run.quarantine) {
     const retrying = isFinal(run.error) ? '' : ' (trying again)';
     const text = `This page is not up to date: ${errorText(run.error)}${retrying}`;

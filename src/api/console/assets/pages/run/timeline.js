@@ -4,7 +4,8 @@ import { h, patch } from '../../lib/dom.js';
 import { enumName, formatDuration, formatTime, plural, timeMs } from '../../lib/format.js';
 import { card, icon } from '../../lib/ui.js';
 import { eventDetails } from './event-details.js';
-import { progress, select } from './history-tab.js';
+import { progress, select, wordsOf } from './history-tab.js';
+import { clip } from './phrase.js';
 import { VirtualList } from './virtual-list.js';
 
 const FILTERS = [['', 'All'], ['open', 'Pending'], ['failed', 'Failed or retried']];
@@ -30,6 +31,9 @@ export function timeline(run) {
   const axis = h('span', { class: 'run-track' });
   const empty = h('p', { class: 'table-empty', hidden: true });
   const filter = select({ 'aria-label': 'Rows', oninput: () => update() }, FILTERS);
+  const search = h('input', {
+    type: 'search', placeholder: 'Name, ID or input', 'aria-label': 'Search rows', oninput: () => update(),
+  });
   const zoom = h('input', { type: 'checkbox', oninput: () => update() });
   let pending, scale;
   const rowOf = (id) => describeRow(run, run.history.spans.all.get(id), pending);
@@ -51,13 +55,14 @@ export function timeline(run) {
   const update = () => {
     const { history } = run;
     pending = new Map(run.description.pendingActivities?.map((activity) => [activity.activityId, activity]));
-    const ids = matchingIds(run, filter.value, pending);
+    const ids = withWords(run, matchingIds(run, filter.value, pending), search.value);
     list.update(ids);
     empty.hidden = ids.length > 0 || !history.isComplete;
-    patch(empty, filter.value ? 'No rows match.' : 'The run has no activities, timers, children or messages.');
+    const isFiltered = filter.value || search.value;
+    patch(empty, isFiltered ? 'No rows match.' : 'The run has no activities, timers, children or messages.');
     patch(status, progress(history) ?? plural(ids.length, 'row'));
   };
-  const actions = [legend(), h('label', { class: 'row hint' }, zoom, 'Zoom to the rows in view'), filter];
+  const actions = [legend(), h('label', { class: 'row hint' }, zoom, 'Zoom to the rows in view'), search, filter];
   const head = h('div', { class: 'vlist-head', 'aria-hidden': true },
     h('span'), h('span', null, 'Name'), axis, h('span', null, 'State'), h('span', { class: 'numeric' }, 'Duration'));
   const body = h('div', { class: 'run-timeline' }, head, list.element, empty);
@@ -84,9 +89,25 @@ function matchingIds(run, filter, pending) {
   return spans.map((span) => span.entry.id);
 }
 
+function withWords(run, ids, text) {
+  const words = wordsOf(text);
+  return words.length === 0 ? ids : ids.filter((id) => {
+    const span = run.history.spans.all.get(id);
+    const label = `${span.entry.name} ${noteOf(span)} ${span.entry.input}`.toLowerCase();
+    return words.every((word) => label.includes(word));
+  });
+}
+
+/** Returns what tells a row from the others with its name. */
+function noteOf({ entry, activityId }) {
+  if (entry.hasSummary || entry.category === 'timer' || entry.category === 'child') return entry.note;
+  return [activityId && `#${clip(activityId, 40)}`, entry.input].filter(Boolean).join(' ');
+}
+
 /** Completes a span with the description, because an activity's start is an event only once the activity has ended. */
 function describeRow(run, span, pending) {
-  const row = { span, from: span.entry.time, started: span.started, to: span.ended, attempt: span.attempt };
+  const from = span.kind ? span.started : span.entry.time;
+  const row = { span, from, started: span.started, to: span.ended, attempt: span.attempt };
   if (span.ended !== undefined) return { ...row, state: span.outcome ? enumName(span.outcome) : '' };
   if (!run.history.isComplete) return { ...row, to: row.started ?? row.from, state: 'Loading' };
   if (!run.isOpen) return { ...row, to: endOf(run), state: 'Unfinished' };
@@ -131,17 +152,17 @@ function tickLabel(origin, offset, step) {
 
 function cells({ span, from, started, to, attempt, state }, scale) {
   const { entry } = span;
-  const isInstant = span.eventIds.length === 1 && span.ended !== undefined;
+  const isInstant = span.eventIds.length === 1 && span.ended === from;
+  const note = noteOf(span);
   const bar = (kind, begin, end) => h('i', {
     class: ['run-bar', kind], style: { left: scale.percent(begin), right: `calc(100% - ${scale.percent(end)})` },
   });
   const tone = `tone-${TONES[state] ?? 'info'}`;
   return [
     icon('right'),
-    h('span', { class: `run-kind-${entry.category}`, title: entry.name },
-      h('span', { class: 'run-kind' }, KINDS[entry.category]), ' ', entry.name,
-      entry.hasSummary || entry.category === 'timer' || entry.category === 'child'
-        ? h('span', { class: 'muted' }, ` · ${entry.note}`) : null),
+    h('span', { class: `run-kind-${entry.category}`, title: `${entry.name} ${note}` },
+      h('span', { class: 'run-kind' }, span.kind ?? KINDS[entry.category]), ' ', entry.name,
+      note && h('span', { class: 'muted' }, ` · ${note}`)),
     h('span', { class: ['run-track', tone], title: timesText(from, started, to) },
       scale.ticks.map((tick) => h('b', { style: { left: scale.percent(tick.time) } })),
       started !== from && bar('queued', from, started ?? to),

@@ -2,6 +2,7 @@
 
 import { h, patch } from '../../lib/dom.js';
 import { enumName, formatCount, formatDuration, truncate } from '../../lib/format.js';
+import { markdownPayload } from '../../lib/markdown.js';
 import { codeBlock, payloadSummary, payloadsView } from '../../lib/payloads.js';
 import { href, runHref } from '../../lib/router.js';
 import { idText, keyValues, time } from '../../lib/ui.js';
@@ -27,8 +28,7 @@ export function patchIfChanged(target, data, view) {
 
 /** Returns the path of an event of a run. */
 export function eventHref(run, id) {
-  const tab = run.runId ? [run.runId, 'history'] : [];
-  return href('namespaces', run.namespace, 'workflows', run.workflowId, ...tab, { event: id });
+  return run.tabHref('history', { event: id });
 }
 
 /** Returns a link to a task queue's page. */
@@ -53,6 +53,12 @@ export function mapView(map, view) {
   const entries = Object.entries(map).sort(([a], [b]) => a.localeCompare(b));
   const shown = entries.slice(0, ITEMS_MAX).map(([key, value]) => [truncate(key, INLINE_CHARS_MAX), view(value)]);
   return [keyValues(shown), omitted(entries.length)];
+}
+
+/** Returns the summary and the details of a `UserMetadata`, which are Markdown. */
+export function userMetadataView(run, { summary, details }) {
+  const options = { namespace: run.namespace, signal: run.signal, isPrivate: run.isImported };
+  return h('div', { class: 'run-metadata' }, [summary, details].map((part) => part && markdownPayload(part, options)));
 }
 
 /** Returns a failure and its causes. With `open`, the innermost stack trace is expanded. */
@@ -92,6 +98,7 @@ function messageView(run, field, value, parent) {
   const fields = Object.keys(value);
   if (fields.length === 0) return null;
   if (Array.isArray(value.payloads)) return payloads(run, value);
+  if (field === 'userMetadata') return userMetadataView(run, value);
   if (MAPS.has(field) && !isPayload(value)) return mapView(value, (item) => fieldView(run, '', item, value));
   if (isPayload(value)) return shortPayload(run, value);
   if (/[fF]ailure$/.test(field)) return failureView(run, value);

@@ -8,6 +8,8 @@ const ROW_HEIGHT = 30;
 const OVERSCAN = 8;
 /** Most rows that are expanded at once. Expanding another collapses the oldest. */
 const EXPANDED_MAX = 50;
+/** How long a revealed row is kept in view while the page loads. */
+const SETTLE_MS = 5000;
 
 /** A list whose rows are identified by numbers. An update keeps the focus, the expanded rows and the row at the top. */
 export class VirtualList {
@@ -62,7 +64,9 @@ export class VirtualList {
     if (!this.#expanded.has(key)) this.#toggle(key);
     this.element.scrollTop = this.#offsetOf(index) - ROW_HEIGHT;
     this.#render();
-    this.#rows.get(key)?.button.focus({ preventScroll: true });
+    const row = this.#rows.get(key);
+    row?.button.focus({ preventScroll: true });
+    if (row) keepInView(row.item, this.#options.signal);
     return true;
   }
 
@@ -166,4 +170,17 @@ export class VirtualList {
     event.preventDefault();
     event.target.parentElement[sibling]?.firstElementChild.focus();
   }
+}
+
+/** Scrolls the window to an element, again whenever the page above it or its own content grows, until the user acts. */
+function keepInView(element, signal) {
+  const observer = new ResizeObserver(() => requestAnimationFrame(() => {
+    // If the element is taller than the window, its top matters most.
+    for (const part of [element, element.firstChild]) part.scrollIntoView({ block: 'nearest' });
+  }));
+  for (const target of [element, document.querySelector('main')]) observer.observe(target);
+  const stop = () => observer.disconnect();
+  for (const type of ['wheel', 'keydown', 'pointerdown', 'input']) addEventListener(type, stop, { once: true, signal });
+  signal.addEventListener('abort', stop);
+  setTimeout(stop, SETTLE_MS);
 }

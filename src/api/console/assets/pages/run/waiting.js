@@ -18,6 +18,7 @@ import { at, name, say } from './phrase.js';
  * @property {import('./spans.js').Span[]} [open] The open spans. Unset until the whole history has been read.
  * @property {Object<string, object>} [queues] Responses of `DescribeTaskQueue`, by `queueKey`.
  * @property {Object<string, object>} [limits] Responses of `DescribeConcurrencyLimit`, by `queueKey`.
+ * @property {Object<string, Reason>} [children] The problems of pending children, by run id.
  */
 
 /**
@@ -26,6 +27,7 @@ import { at, name, say } from './phrase.js';
  * @property {import('./phrase.js').Part[]} text One sentence.
  * @property {string} [remedy] Commands are in backticks.
  * @property {object} [failure]
+ * @property {object} [activity] The pending activity that it concerns.
  * @property {{queue: string} | {deployment: string} | {child: object} | {stack: true}} [link]
  */
 
@@ -39,6 +41,7 @@ export const TONES = {
   'busy-workers': 'warning',
   retry: 'warning',
   'activity-paused': 'warning',
+  'child-problem': 'warning',
   'concurrency-limit': 'warning',
   'rate-limit': 'warning',
   backlog: 'warning',
@@ -117,13 +120,13 @@ function openReasons(facts) {
   const { workflowExecutionInfo: info, workflowExtendedInfo: extended } = description;
   if (info.status.endsWith('_PAUSED')) {
     const text = say`The workflow is paused${byWhom(extended?.pauseInfo)}.`;
-    return [{ kind: 'paused', text, remedy: 'To let it continue, run `temporal workflow unpause`.' }];
+    return [{ kind: 'paused', text }];
   }
   const reasons = [
     ...startDelay(facts),
     ...pendingTask(facts),
-    ...(description.pendingActivities ?? []).map((activity) => pendingActivity(activity, facts)),
-    ...(description.pendingChildren ?? []).map(child),
+    ...(description.pendingActivities ?? []).map((activity) => ({ ...pendingActivity(activity, facts), activity })),
+    ...(description.pendingChildren ?? []).map((pending) => child(pending, facts.children?.[pending.runId])),
     ...(description.pendingNexusOperations ?? []).map(nexusOperation),
     ...(open ?? []).filter((span) => span.due).sort((a, b) => a.due - b.due).map(timer),
     ...(open ?? []).filter((span) => span.entry.type.includes('_EXTERNAL_')).map(external),
@@ -199,7 +202,7 @@ function pendingActivity(activity, facts) {
   if (activity.state.endsWith('_PAUSED')) {
     const { manual, rule } = activity.pauseInfo ?? {};
     const text = say`${subject} is paused${rule ? say` by the rule ${name(rule.ruleId)}` : byWhom(manual)}.`;
-    return { kind: 'activity-paused', failure, text, remedy: 'To let it continue, run `temporal activity unpause`.' };
+    return { kind: 'activity-paused', failure, text };
   }
   if (activity.state.endsWith('_CANCEL_REQUESTED')) {
     const remedy = 'An activity learns of a cancellation only when it sends a heartbeat.';
@@ -227,8 +230,13 @@ function lostWorkerNote({ heartbeatTimeout, startToCloseTimeout } = {}) {
   return kind && `If the worker has stopped, the attempt fails at its ${kind} timeout of ${formatDuration(timeout)}.`;
 }
 
-function child(pending) {
+function child(pending, problem) {
   const subject = say`child workflow ${name(pending.workflowId)}`;
+  if (problem) {
+    const text = say`Child workflow ${name(pending.workflowId)} has a problem. ${problem.text}`;
+    const link = { child: { workflowId: pending.workflowId } };
+    return { kind: 'child-problem', failure: problem.failure, text, link };
+  }
   if (!pending.runId) return { kind: 'child', text: say`The workflow is waiting for ${subject} to start.` };
   return { kind: 'child', text: say`The workflow is waiting for ${subject} to finish.`, link: { child: pending } };
 }
@@ -258,8 +266,10 @@ function outboundCall(kind, subject, { lastAttemptFailure: failure, nextAttemptS
 
 function timer({ entry, due }) {
   const label = entry.hasSummary ? entry.note : entry.name;
-  const text = say`The workflow is waiting for timer ${name(label)}, which fires at ${at(due)}.`;
-  return { kind: 'timer', text };
+  // The history does not tell a sleep from the timeout of a wait for a message.
+  const other = 'unless a signal or an update wakes it first';
+  const text = say`The workflow is waiting for timer ${name(label)}, which fires at ${at(due)}, ${other}.`;
+  return { kind: 'timer', text, link: { stack: true } };
 }
 
 function external({ entry }) {

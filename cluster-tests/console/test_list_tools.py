@@ -1,0 +1,74 @@
+"""Columns, sorting, saved views, the filter builder, and the list of workers."""
+
+import re
+
+from playwright.sync_api import expect
+
+from harness import unique
+from pages import assert_fits, button, fill, go_to, heading, link, payload, region, rows, search, start_workflow, submit
+from run_workflows import start_worker
+
+
+def test_a_built_filter_is_sorted_by_a_custom_column_and_saved(cluster, page, screenshot):
+    namespace = cluster.create_namespace("views")
+    types = {"Total": "INDEXED_VALUE_TYPE_INT", "due-at": "INDEXED_VALUE_TYPE_DATETIME"}
+    cluster.create("AddSearchAttributes", namespace=namespace, searchAttributes=types)
+    for name, total in (("small", 9), ("huge", 2**63 - 1), ("large", 100), ("none", 0)):
+        fields = {"Total": payload(total), "due-at": payload("2030-01-02T03:04:05Z")}
+        start_workflow(cluster, namespace, name, 'It"s', searchAttributes={"indexedFields": fields})
+    page.goto(f"/namespaces/{namespace}/workflows")
+    button(page, "Builder").click()
+    conditions = ("WorkflowType", "is", 'It"s'), ("Total", "is above", "0"), ("due-at", "is after", "2030-01-01T00:00")
+    for index, (attribute, operator, value) in enumerate(conditions):
+        if index > 0:
+            button(page, "Add a condition").click()
+        row = page.get_by_role("group", name="Condition").last
+        row.get_by_label("Attribute").select_option(attribute)
+        row.get_by_label("Operator").select_option(label=operator)
+        row.get_by_label("Value").fill(value)
+    screenshot("filter-builder")
+    submit(page, "Apply")
+    expect(rows(page)).to_have_count(3)
+
+    button(page, "Columns").click()
+    fill(page, {"Total": True, "due-at": True, "Task queue": False})
+    screenshot("columns")
+    submit(page, "Apply")
+    link(page, "Total").click()
+    expect(rows(page)).to_contain_text([f"2030-01-02 03:04:05{2**63 - 1}", "large", "small"])
+    link(page, "Total").click()
+    expect(page.get_by_role("columnheader", name="Total")).to_have_attribute("aria-sort", "ascending")
+    expect(rows(page)).to_contain_text(["small", "large", "huge"])
+    button(page, "Save view").click()
+    fill(page, {"Name": "Cheapest first"})
+    screenshot("save-view")
+    submit(page, "Save")
+    assert_fits(page)
+    screenshot("workflows-view")
+
+    page.goto(f"/namespaces/{namespace}/workflows")
+    expect(rows(page)).to_have_count(4)
+    expect(link(page, "Total")).to_be_visible()
+    link(page, "Cheapest first").click()
+    expect(rows(page)).to_contain_text(["small", "large", "huge"])
+    button(page, "Delete view").click()
+    expect(link(page, "Cheapest first")).to_have_count(0)
+
+    run = cluster.rpc("DescribeWorkflowExecution", namespace=namespace, execution={"workflowId": "none"})
+    search(page, run["workflowExecutionInfo"]["execution"]["runId"])
+    expect(rows(page)).to_have_text([re.compile("none")])
+
+
+def test_workers_are_listed_with_their_sdk_and_slots(cluster, client, page, screenshot):
+    namespace, queue = cluster.create_namespace("fleet"), unique("mail")
+    page.goto(f"/namespaces/{namespace}/workflows")
+    go_to(page, "Workers")
+    expect(page.get_by_text("No worker has sent a heartbeat")).to_be_visible()
+    start_worker(client, queue, namespace=namespace, identity="mailer@host-1", max_concurrent_activities=77)
+    search(page, f'TaskQueue = "{queue}"')
+    expect(rows(page)).to_have_text([re.compile(f"Runningmailer@host-1{queue}.*temporal-python")])
+    screenshot("workers")
+    link(page, "mailer@host-1").click()
+    expect(heading(page)).to_have_text("mailer@host-1")
+    expect(rows(region(page, "Tasks by type")).filter(has_text="Activity").first).to_contain_text(re.compile(r"7\d"))
+    screenshot("worker")

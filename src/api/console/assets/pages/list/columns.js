@@ -1,0 +1,128 @@
+// The columns of the workflow list: which are shown, and which one sorts the rows.
+//
+// A column is named after its search attribute. The URL holds the choice, and the browser remembers the last one.
+
+import { isAbort } from '../../lib/api.js';
+import { h } from '../../lib/dom.js';
+import { attributeText, splitQuery } from '../../lib/filter.js';
+import { formatBytes, formatCount } from '../../lib/format.js';
+import { decodePayload, payloadSummary, payloadValue } from '../../lib/payloads.js';
+import { preference, setPreference } from '../../lib/preferences.js';
+import { href, navigate, runHref, setQuery } from '../../lib/router.js';
+import { button, errorText, field, formDialog, icon, idText, time, toast } from '../../lib/ui.js';
+import { searchAttributes } from './attributes.js';
+
+const COLUMNS_MAX = 20;
+/** The attribute of each default column, by its title. */
+const DEFAULTS = new Map([
+  ['Status', 'ExecutionStatus'], ['Workflow ID', 'WorkflowId'], ['Run ID', 'RunId'], ['Type', 'WorkflowType'],
+  ['Task queue', 'TaskQueue'], ['Started', 'StartTime'], ['Duration', 'ExecutionDuration'],
+]);
+
+/**
+ * Returns `table` with the user's choice of `columns`, and with `tools`, the button that changes it.
+ * @param {{columns: Object[]}} table has the default columns
+ */
+export function chosenColumns({ params: { namespace }, query: url, signal }, table) {
+  const key = `columns.${namespace}`;
+  // In the address, the choice becomes part of links and saved views.
+  if (!url.has('columns') && preference(key)) {
+    url.set('columns', preference(key));
+    setQuery({ columns: preference(key) });
+  }
+  const defaults = new Map(table.columns.map((column) => [DEFAULTS.get(column.title) ?? column.title, column]));
+  const known = new Map([...defaults, ...systemColumns(namespace)]);
+  const names = url.get('columns')?.split(',').slice(0, COLUMNS_MAX).map(unescapeName) ?? [...defaults.keys()];
+  const link = (changes) =>
+    href('namespaces', namespace, 'workflows', { ...Object.fromEntries(url), page: '', ...changes });
+  const columns = names.map((name) => {
+    const column = known.get(name) ?? { title: name, class: 'secondary', cell: (run) => attributeCell(run, name) };
+    // A column that the user chose is not dropped in a narrow window.
+    const style = url.has('columns') ? column.class?.replace('optional', '') : column.class;
+    return sortable({ ...column, class: style }, name, url.get('query') ?? '', link);
+  });
+  const choose = async () => {
+    try {
+      const attributes = await searchAttributes(namespace, {}, signal);
+      const chosen = await askForColumns(new Set([...names, ...known.keys(), ...attributes.keys()]), names, known);
+      if (!chosen) return;
+      const text = chosen.map(escapeName).join(',');
+      const value = text === [...defaults.keys()].join(',') ? '' : text;
+      setPreference(key, value);
+      navigate(link({ columns: value }));
+    } catch (error) {
+      if (!isAbort(error)) toast(errorText(error), 'danger');
+    }
+  };
+  return { ...table, columns, tools: button('Columns', { kind: 'quiet', onclick: choose }) };
+}
+
+/** The system attributes that are fields of a `WorkflowExecutionInfo`, besides those of the default columns. */
+function systemColumns(namespace) {
+  const count = (title, cell) => ({ title, class: 'numeric', cell });
+  const relative = (title, name, id) => ({
+    title, class: 'secondary',
+    cell: ({ [name]: run }) => run && idText(run[id], runHref(namespace, run.workflowId, run.runId)),
+  });
+  return Object.entries({
+    CloseTime: { title: 'Closed', cell: (run) => time(run.closeTime) },
+    ExecutionTime: { title: 'Execution time', cell: (run) => time(run.executionTime) },
+    HistoryLength: count('Events', (run) => run.historyLength && formatCount(run.historyLength)),
+    HistorySizeBytes: count('History size', (run) => formatBytes(run.historySizeBytes)),
+    StateTransitionCount: count('Transitions', (run) => run.stateTransitionCount),
+    ParentWorkflowId: relative('Parent', 'parentExecution', 'workflowId'),
+    ParentRunId: relative('Parent run ID', 'parentExecution', 'runId'),
+    RootWorkflowId: relative('Root', 'rootExecution', 'workflowId'),
+    RootRunId: relative('Root run ID', 'rootExecution', 'runId'),
+  });
+}
+
+function attributeCell(run, name) {
+  const fields = run.searchAttributes?.indexedFields ?? {};
+  if (!Object.hasOwn(fields, name)) return null;
+  const value = payloadValue(fields[name]);
+  if (typeOf(fields[name]) === 'Datetime') return time(value);
+  return idText(Array.isArray(value) && typeof value[0] === 'string' ? value.join(', ') : payloadSummary(fields[name]));
+}
+
+function typeOf(payload) {
+  return decodePayload({ data: payload.metadata?.type }).text;
+}
+
+/** Makes a column's title a link that sorts descending, then ascending, and then restores the default order. */
+function sortable(column, name, query, link) {
+  const { condition, order } = splitQuery(query);
+  const [, sorted, direction = 'ASC'] = /^ORDER\s+BY\s+(`.*?`|[^\s,]+)(?:\s+(ASC|DESC))?/i.exec(order) ?? [];
+  const current = sorted?.replaceAll('`', '') === name ? direction.toUpperCase() : null;
+  const next = current ? { DESC: 'ASC' }[current] : 'DESC';
+  const target = link({ query: `${condition} ${next ? `ORDER BY ${attributeText(name)} ${next}` : ''}`.trim() });
+  // The table is rebuilt at each refresh, so the heading must be too.
+  const heading = () => h('a', { href: target, title: `Sort by ${name}`, 'data-focus': `sort-${name}` },
+    column.title, current && [' ', icon(current === 'ASC' ? 'up' : 'down')]);
+  return { ...column, heading, sort: { ASC: 'ascending', DESC: 'descending' }[current] };
+}
+
+function askForColumns(offered, shown, known) {
+  const boxes = [...offered].map((name) => field({
+    name: `column ${name}`, label: known.get(name)?.title ?? name, type: 'checkbox', value: shown.includes(name),
+    // The id is the link to the run.
+    disabled: name === 'WorkflowId' && shown.includes(name),
+  }));
+  const submit = () => {
+    const chosen = [...offered].filter((_, index) => boxes[index].querySelector('input').checked);
+    if (chosen.length > COLUMNS_MAX) throw new Error(`Choose at most ${COLUMNS_MAX} columns.`);
+    // Columns with a title of their own keep their usual order.
+    const rank = (name) => (known.has(name) ? [...known.keys()].indexOf(name) : known.size);
+    return chosen.sort((a, b) => rank(a) - rank(b));
+  };
+  const message = h('div', { class: 'column-choices' }, boxes);
+  return formDialog({ title: 'Choose columns', submitLabel: 'Apply', wide: true, message, submit });
+}
+
+function escapeName(name) {
+  return name.replace(/[%,]/g, encodeURIComponent);
+}
+
+function unescapeName(name) {
+  return name.replace(/%2[5C]/g, decodeURIComponent);
+}

@@ -1,0 +1,60 @@
+// Saved views: a list's filter, order and columns under a name. The browser keeps them, for each namespace and list.
+
+import { h, patch } from '../../lib/dom.js';
+import { preference, setPreference } from '../../lib/preferences.js';
+import { button, formDialog, toast } from '../../lib/ui.js';
+
+const VIEWS_MAX = 30;
+const PARTS = ['query', 'status', 'columns'];
+
+/**
+ * Returns the `element` that lists the views, and the `button` that saves the current one.
+ * @param {{query: string, status: ?string, columns: ?string}} current the parameters of the URL
+ * @param {(changes: Object) => string} link
+ */
+export function savedViews(namespace, section, current, link) {
+  const key = `views.${section}.${namespace}`;
+  const element = h('nav', { class: 'row chips views', 'aria-label': 'Saved views' });
+  const isCurrent = (view) => PARTS.every((part) => (view[part] ?? '') === (current[part] ?? ''));
+  const others = (name) => load(key).filter((view) => view.name !== name);
+  const store = (views) => {
+    setPreference(key, JSON.stringify(views.sort((a, b) => a.name.localeCompare(b.name))));
+    show();
+  };
+  const remove = (name) => {
+    store(others(name));
+    toast('View deleted');
+  };
+  const show = () => {
+    const views = load(key);
+    const shown = views.find(isCurrent);
+    element.hidden = views.length === 0;
+    patch(element, h('span', { class: 'hint' }, 'Views'),
+      views.map(({ name, query, status, columns }) => h('a', {
+        key: name, href: link({ query, status, columns }), title: query, 'aria-current': name === shown?.name || null,
+      }, h('span', { class: 'truncate' }, name))),
+      shown && button('Delete view', { kind: 'quiet', small: true, onclick: () => remove(shown.name) }));
+  };
+  const save = () => formDialog({
+    title: 'Save this view', submitLabel: 'Save',
+    message: 'This browser remembers the filter, the order and the columns. To share them, send the page’s address.',
+    fields: [{
+      name: 'name', label: 'Name', required: true, maxlength: 60, options: load(key).map((view) => view.name),
+      help: 'A view with the same name is replaced.',
+    }],
+    submit: ({ name }) => {
+      if (others(name).length >= VIEWS_MAX) throw new Error(`A list can have ${VIEWS_MAX} views. Delete one first.`);
+      store([...others(name), { ...current, name }]);
+    },
+  });
+  show();
+  return { element, button: button('Save view', { kind: 'quiet', onclick: save }) };
+}
+
+function load(key) {
+  try {
+    return JSON.parse(preference(key, '[]')).filter((view) => typeof view.name === 'string');
+  } catch {
+    return [];
+  }
+}

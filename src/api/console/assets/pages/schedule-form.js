@@ -1,0 +1,135 @@
+// The dialogs that create and edit a schedule. An edit changes only what the user has changed, so that the parts
+// which the form lacks, such as exclusions, stay as they are.
+
+import { Code, identity, isAbort, requestIds, rpc } from '../lib/api.js';
+import { durationMs, exactDuration, parseDuration } from '../lib/format.js';
+import { href, navigate } from '../lib/router.js';
+import { changesOf, errorText, formDialog, toast } from '../lib/ui.js';
+import { cronString } from './schedule-spec.js';
+import { workflowForm } from './start/form.js';
+
+const LIMITS = 'Limits and policies';
+const OVERLAP_CHOICES = [
+  ['SKIP', 'Skip the new run'], ['BUFFER_ONE', 'Let one run wait'], ['BUFFER_ALL', 'Let all runs wait'],
+  ['CANCEL_OTHER', 'Cancel the open run'], ['TERMINATE_OTHER', 'Terminate the open run'], ['ALLOW_ALL', 'Start anyway'],
+].map(([name, label]) => ({ value: `SCHEDULE_OVERLAP_POLICY_${name}`, label }));
+
+/** Opens the dialog for a new schedule, and then its page. */
+export async function createSchedule({ namespace, signal }) {
+  const workflow = await workflowForm({ namespace, signal }, {});
+  const rules = ruleFields({});
+  const fields = [
+    { name: 'scheduleId', label: 'Schedule ID', required: true }, ...rules, ...workflow.fields,
+    { name: 'paused', label: 'Create it paused', type: 'checkbox' },
+  ];
+  const requestId = requestIds();
+  const submit = async (values) => {
+    const { scheduleId, paused } = values;
+    const schedule = { ...withRules({ state: { paused } }, rules, values), action: await actionOf(workflow, values) };
+    const request = { namespace, scheduleId, schedule, identity: identity(), requestId: requestId(values) };
+    await rpc('CreateSchedule', request);
+    return href('namespaces', namespace, 'schedules', scheduleId);
+  };
+  const url = await formDialog({ title: 'Create a schedule', submitLabel: 'Create', wide: true, fields, submit });
+  if (url && !signal?.aborted) navigate(url);
+}
+
+/** Opens the dialog for an existing schedule, and calls `refresh` after a change. */
+export async function editSchedule({ namespace, scheduleId, signal, refresh }) {
+  const describe = (options) => rpc('DescribeSchedule', { namespace, scheduleId }, options);
+  try {
+    const { schedule: shown, conflictToken } = await describe({ signal });
+    const workflow = await workflowForm({ namespace, signal }, shown.action?.startWorkflow ?? {});
+    const rules = ruleFields(shown);
+    const requestId = requestIds();
+    const submit = async (values) => {
+      // Runs that start while the dialog is open count down the remaining ones, without changing the token.
+      const { state } = (await describe()).schedule;
+      const schedule = { ...withRules({ ...shown, state }, rules, values), action: await actionOf(workflow, values) };
+      const request = { namespace, scheduleId, schedule, conflictToken, identity: identity() };
+      await rpc('UpdateSchedule', { ...request, requestId: requestId(values) }).catch(explainConflict);
+    };
+    signal.throwIfAborted();
+    const fields = [...rules, ...workflow.fields];
+    if (!(await formDialog({ title: 'Edit this schedule', submitLabel: 'Save', wide: true, fields, submit }))) return;
+    toast('Schedule saved');
+    refresh();
+  } catch (error) {
+    if (!isAbort(error)) toast(errorText(error), 'danger');
+  }
+}
+
+async function actionOf(workflow, values) {
+  return { startWorkflow: await workflow.read(values) };
+}
+
+function explainConflict(error) {
+  if (error.code !== Code.FAILED_PRECONDITION || !/conflict token/i.test(error.message)) throw error;
+  throw new Error('The schedule has changed since you opened this form. Close it and edit the schedule again.');
+}
+
+function ruleFields({ spec = {}, policies = {}, state = {} }) {
+  const limit = (name, label, value, rest) => ({ name, label, value, half: true, section: LIMITS, ...rest });
+  // Seconds are kept unless the field is changed.
+  const moment = (name, label) => limit(name, label, spec[name]?.slice(0, 16), { type: 'datetime-local' });
+  return [
+    {
+      name: 'cron', label: 'Cron strings', type: 'textarea', rows: 2, placeholder: '0 8 * * MON-FRI',
+      value: (spec.structuredCalendar ?? []).map(cronString).join('\n'),
+      help: 'One per line: minute, hour, day of the month, month, day of the week.',
+    },
+    {
+      name: 'zone', label: 'Time zone of the cron strings', value: spec.timezoneName, placeholder: 'UTC', half: true,
+      options: Intl.supportedValuesOf('timeZone'),
+    },
+    {
+      name: 'intervals', label: 'Intervals', value: (spec.interval ?? []).map(intervalText).join(', '), half: true,
+      placeholder: '15m, or 1h/5m for five past each hour',
+    },
+    limit('overlapPolicy', 'If a run is still open', policies.overlapPolicy ?? OVERLAP_CHOICES[0].value,
+      { type: 'select', options: OVERLAP_CHOICES }),
+    limit('remaining', 'Runs left', state.limitedActions ? state.remainingActions ?? 0 : '',
+      { type: 'number', min: 0, placeholder: 'No limit' }),
+    moment('startTime', 'From (UTC)'),
+    moment('endTime', 'Until (UTC)'),
+    limit('jitter', 'Jitter', exactDuration(spec.jitter), { placeholder: 'None' }),
+    limit('catchupWindow', 'Catch-up window', exactDuration(policies.catchupWindow), { placeholder: '365d' }),
+    limit('notes', 'Notes', state.notes, { half: false }),
+    limit('pauseOnFailure', 'Pause when a run fails', policies.pauseOnFailure, { type: 'checkbox' }),
+  ];
+}
+
+/** Returns `schedule` with the changes in `values`. Throws an `Error` if one is malformed. */
+function withRules(schedule, fields, values) {
+  const isChanged = changesOf(fields, values);
+  const [spec, policies, state] = [schedule.spec, schedule.policies, schedule.state].map((part) => ({ ...part }));
+  const split = (text, separator) => text.split(separator).map((part) => part.trim()).filter(Boolean);
+  if (isChanged('cron')) {
+    const known = new Map(spec.structuredCalendar?.map((calendar) => [cronString(calendar), calendar]));
+    const lines = split(values.cron, '\n');
+    spec.structuredCalendar = lines.filter((line) => known.has(line)).map((line) => known.get(line));
+    spec.cronString = lines.filter((line) => !known.has(line));
+  }
+  if (isChanged('intervals')) spec.interval = split(values.intervals, ',').map(parseInterval);
+  if (isChanged('zone')) Object.assign(spec, { timezoneName: values.zone.trim(), timezoneData: undefined });
+  for (const name of ['startTime', 'endTime'].filter((at) => isChanged(at))) {
+    spec[name] = values[name] ? new Date(`${values[name]}Z`).toISOString() : undefined;
+  }
+  if (isChanged('jitter')) spec.jitter = parseDuration(values.jitter);
+  if (isChanged('catchupWindow')) policies.catchupWindow = parseDuration(values.catchupWindow);
+  for (const name of ['overlapPolicy', 'pauseOnFailure']) if (isChanged(name)) policies[name] = values[name];
+  if (isChanged('notes')) state.notes = values.notes;
+  if (isChanged('remaining')) {
+    Object.assign(state, { limitedActions: values.remaining !== '', remainingActions: values.remaining || 0 });
+  }
+  return { ...schedule, spec, policies, state };
+}
+
+function intervalText({ interval, phase }) {
+  return exactDuration(interval) + (durationMs(phase) ? `/${exactDuration(phase)}` : '');
+}
+
+function parseInterval(text) {
+  const [interval, ...phase] = text.split('/');
+  return { interval: parseDuration(interval), phase: parseDuration(phase.join('/')) };
+}

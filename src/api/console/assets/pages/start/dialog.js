@@ -1,0 +1,56 @@
+// The dialog that starts a workflow, from scratch or like an earlier run.
+
+import { identity, requestIds, rpc, uuid } from '../../lib/api.js';
+import { parseDuration } from '../../lib/format.js';
+import { navigate, runHref } from '../../lib/router.js';
+import { formDialog } from '../../lib/ui.js';
+import { isPredefined } from '../list/attributes.js';
+import { MORE, workflowForm } from './form.js';
+
+/** What a copy takes from a run. The rest ties the run to its parent, its earlier runs or its callers. */
+const COPIED = [
+  'workflowType', 'input', 'workflowExecutionTimeout', 'workflowRunTimeout', 'workflowTaskTimeout', 'retryPolicy',
+  'memo', 'header', 'userMetadata', 'priority',
+];
+
+/**
+ * Opens the dialog, and then the new run.
+ * @param {{namespace: string, signal: AbortSignal}} page
+ * @param {Object} model the attributes of a run's first event, or some of them, with payloads as the node stores them
+ * @param {{isCopy?: boolean, workflowId?: string, examples?: Object[]}} [options] `examples` are runs whose types and
+ *   task queues the form suggests
+ */
+export async function startWorkflow(page, model, { isCopy = false, workflowId, examples } = {}) {
+  const { namespace, signal } = page;
+  const attributes = Object.entries(model.searchAttributes?.indexedFields ?? {})
+    .filter(([name]) => !isPredefined(name));
+  const form = await workflowForm(page, {
+    ...Object.fromEntries(COPIED.map((name) => [name, model[name]])),
+    workflowId: workflowId || uuid(),
+    taskQueue: { name: model.taskQueue?.name },
+    searchAttributes: attributes.length > 0 ? { indexedFields: Object.fromEntries(attributes) } : undefined,
+  }, examples);
+  const cron = model.cronSchedule;
+  const fields = [
+    ...form.fields,
+    { name: 'delay', label: 'Start delay', placeholder: 'None', half: true, section: MORE },
+    // The form must show that the copy of a cron run keeps repeating.
+    { name: 'cron', label: 'Cron schedule', value: cron, half: true, section: !cron && MORE },
+    model.header?.fields && { name: 'hasHeader', label: 'Copy the headers', type: 'checkbox', value: true },
+  ].filter(Boolean);
+  const requestId = requestIds();
+  const submit = async (values) => {
+    const { header, ...request } = await form.read(values);
+    const { runId } = await rpc('StartWorkflowExecution', {
+      ...request, namespace, header: values.hasHeader ? header : undefined, cronSchedule: values.cron,
+      workflowStartDelay: parseDuration(values.delay), identity: identity(), requestId: requestId(values),
+    });
+    return runHref(namespace, request.workflowId, runId);
+  };
+  if (signal.aborted) return;
+  const url = await formDialog({
+    title: isCopy ? 'Start a workflow like this one' : 'Start a workflow', submitLabel: 'Start', wide: true, fields,
+    message: isCopy && 'It gets what this run was started with, including its retry policy and priority.', submit,
+  });
+  if (url && !signal.aborted) navigate(url);
+}
