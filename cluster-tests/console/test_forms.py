@@ -45,7 +45,7 @@ def test_a_schedule_is_created_and_an_edit_keeps_the_rest(cluster, page, screens
     fill(page, {"Cron strings": "*/15 9-18 * * 1-5", "Task queue": "slow", "If a run is still open": "Start anyway"})
     submit(page, "Save")
     before["spec"]["structuredCalendar"][0]["hour"][0]["end"] = 18
-    before["action"]["startWorkflow"]["taskQueue"] = {"name": "slow"}
+    before["action"]["startWorkflow"]["taskQueue"]["name"] = "slow"
     before["policies"]["overlapPolicy"] = "SCHEDULE_OVERLAP_POLICY_ALLOW_ALL"
     assert cluster.rpc("DescribeSchedule", **target)["schedule"] == before
 
@@ -79,7 +79,7 @@ def test_a_version_is_ramped_and_made_current(cluster, client, page, screenshot)
     button(routing, "Set current version").click()
     eventually(lambda: cluster.rpc("SetWorkerDeploymentCurrentVersion", **target, buildId="v2"), "another change")
     fill(page, {"Version": "Unversioned workers"})
-    refused(page, "Set current", "conflict token")
+    refused(page, "Set current", "has changed since you opened this form")
     refresh(page)
     expect(routing).to_contain_text("Current versionv2")
 

@@ -12,9 +12,10 @@ from run_workflows import start_worker
 def test_a_built_filter_is_sorted_by_a_custom_column_and_saved(cluster, page, screenshot):
     namespace = cluster.create_namespace("views")
     types = {"Total": "INDEXED_VALUE_TYPE_INT", "due-at": "INDEXED_VALUE_TYPE_DATETIME"}
+    types["Note"] = "INDEXED_VALUE_TYPE_TEXT"
     cluster.create("AddSearchAttributes", namespace=namespace, searchAttributes=types)
     for name, total in (("small", 9), ("huge", 2**63 - 1), ("large", 100), ("none", 0)):
-        fields = {"Total": payload(total), "due-at": payload("2030-01-02T03:04:05Z")}
+        fields = {"Total": payload(total), "due-at": payload("2030-01-02T03:04:05Z"), "Note": payload("by hand")}
         start_workflow(cluster, namespace, name, 'It"s', searchAttributes={"indexedFields": fields})
     page.goto(f"/namespaces/{namespace}/workflows")
     button(page, "Builder").click()
@@ -53,6 +54,13 @@ def test_a_built_filter_is_sorted_by_a_custom_column_and_saved(cluster, page, sc
     expect(rows(page)).to_contain_text(["small", "large", "huge"])
     button(page, "Delete view").click()
     expect(link(page, "Cheapest first")).to_have_count(0)
+
+    button(page, "Columns").click()
+    fill(page, {"Note": True})
+    submit(page, "Apply")
+    expect(rows(page).first).to_contain_text("by hand")
+    link(page, "Note").click()
+    expect(page.get_by_text("A Text attribute cannot be sorted by")).to_be_visible()
 
     run = cluster.rpc("DescribeWorkflowExecution", namespace=namespace, execution={"workflowId": "none"})
     search(page, run["workflowExecutionInfo"]["execution"]["runId"])

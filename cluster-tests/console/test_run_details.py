@@ -38,7 +38,7 @@ def test_an_approval_shows_its_details_as_markdown(page, client, queue, screensh
     expect(banner).to_contain_text("unless a signal or an update wakes it first")
     expect(banner.get_by_label("Current details").locator("strong")).to_have_text("approval")
     expect(banner).to_contain_text("Signals: approve")
-    expect(page.get_by_label("Summary")).to_contain_text(re.compile(r"SDKtemporal-python \d"))
+    expect(page.get_by_label("Summary")).to_contain_text(re.compile(r"SDKpython \d"))
     metadata = region(page, "User metadata")
     expect(metadata.locator("em")).to_have_text("large")
     expect(metadata.get_by_role("cell", name="tea")).to_be_visible()
@@ -76,12 +76,12 @@ def test_a_parent_shows_the_problem_of_a_descendant_and_its_family(page, client,
 
 
 def test_rows_are_told_apart_searched_and_imported(page, client, queue, tmp_path, screenshot):
-    long = {"padding": "x" * 500, "name": "Zoë"}
+    long = {"padding": "x" * 500, "name": "Zoë", "to": "Søren"}
     steps = ["echo", "first"], ["echo", "second"], ["echo", long], ["nap"], ["patch", "new-tax"]
     handle = start(client, queue, *steps)
     client.run(handle.result())
     open_run(page, handle)
-    timeline = ['#1 "first"', '#2 "second"', "#3 {", r"Local nap.*Completed[\d.]+m?s$", "Patch new-tax"]
+    timeline = ['#1 "first"', '#2 "second"', "#3 .*Zoë", r"Local nap.*Completed≈[\d.]+m?s$", "Patch new-tax"]
     expect(rows(page, "Timeline")).to_have_text([re.compile(text) for text in timeline])
     screenshot("run-markers")
     page.get_by_label("Search rows").fill("second")
@@ -91,7 +91,7 @@ def test_rows_are_told_apart_searched_and_imported(page, client, queue, tmp_path
     open_run(page, handle, "/history?event=5")
     expect(page.get_by_role("heading", name="Event 5")).to_be_in_viewport(ratio=1)
     page.set_viewport_size({"width": 1360, "height": 860})
-    page.get_by_label("Search events").fill("activity zoë")
+    page.get_by_label("Search events").fill("activity søren")
     expect(page.get_by_text("No events match")).to_be_visible()
     page.get_by_label("In payloads too").check()
     expect(rows(page, "Events")).to_contain_text(["Activity task completed", "Activity task scheduled"])

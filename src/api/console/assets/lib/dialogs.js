@@ -63,7 +63,7 @@ export function formDialog(options) {
         resolve((await submit?.(values)) ?? values);
         element.close();
       } catch (error) {
-        replace(problem, notice('danger', errorText(error)));
+        replace(problem, notice('danger', errorText(error))).scrollIntoView({ block: 'nearest' });
         // The user closed the dialog during the call, and must still learn that it failed.
         if (!element.open) resolve(dialog({ title }, problem) && null);
       }
@@ -96,6 +96,12 @@ export function changesOf(fields, values) {
   const initial = ({ type, value }) =>
     (type === 'checkbox' ? Boolean(value) : String(value ?? '').replace(/\r\n?/g, '\n'));
   return (...names) => fields.some((at) => names.includes(at.name) && initial(at) !== values[at.name]);
+}
+
+/** Throws `error` again, in plain words if it says that the form's conflict token is stale. */
+export function explainConflict(error) {
+  if (!/conflict token/i.test(error.message)) throw error;
+  throw new Error('This has changed since you opened this form. Close the form, check the change, and try again.');
 }
 
 function fieldGroups(fields) {

@@ -51,6 +51,11 @@ export function payloadSummary(payload, length = 200) {
   return truncate(kind === 'json' && text.startsWith('"') ? payloadValue(payload) ?? text : text, length);
 }
 
+/** Returns JSON text with `\uXXXX` as characters, for reading. Some SDKs escape everything beyond ASCII. */
+export function unescaped(text) {
+  return text.replace(/\\(?:u([0-9a-f]{4})|\\)/gi, (all, code) => (code ? String.fromCharCode(`0x${code}`) : all));
+}
+
 /** Indents JSON text and keeps its numbers exact. Returns the text unchanged if that is not possible. */
 export function prettyJson(text) {
   if (!JSON.rawJSON || text.length > INDENTED_CHARS_MAX) return text;

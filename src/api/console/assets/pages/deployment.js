@@ -5,7 +5,8 @@ import { h, replace } from '../lib/dom.js';
 import { enumName, formatCount, formatDuration } from '../lib/format.js';
 import { href } from '../lib/router.js';
 import {
-  badge, button, card, errorText, formDialog, idText, keyValues, live, notice, pageHeader, table, time, toast,
+  badge, button, card, errorText, explainConflict, formDialog, idText, keyValues, live, notice, pageHeader, table, time,
+  toast,
 } from '../lib/ui.js';
 import { currentVersion, rampingVersion } from './deployments.js';
 import { taskQueueLink, workflowsHref } from './list/cells.js';
@@ -92,7 +93,7 @@ async function changeRouting({ namespace, info, conflictToken, refresh }, method
   const submit = ({ allowNoPollers, ignoreMissingTaskQueues, ...values }) => rpc(method, {
     namespace, deploymentName: info.name, conflictToken, identity: identity(), allowNoPollers, ignoreMissingTaskQueues,
     ...request(values),
-  });
+  }).catch(explainConflict);
   if (await formDialog({ ...form, fields: [...fields, ...overrides], submit })) toast('Routing changed');
   refresh();
 }

@@ -1,10 +1,10 @@
 // The dialogs that create and edit a schedule. An edit changes only what the user has changed, so that the parts
 // which the form lacks, such as exclusions, stay as they are.
 
-import { Code, identity, isAbort, requestIds, rpc } from '../lib/api.js';
+import { identity, isAbort, requestIds, rpc } from '../lib/api.js';
 import { durationMs, exactDuration, parseDuration } from '../lib/format.js';
 import { href, navigate } from '../lib/router.js';
-import { changesOf, errorText, formDialog, toast } from '../lib/ui.js';
+import { changesOf, errorText, explainConflict, formDialog, toast } from '../lib/ui.js';
 import { cronString } from './schedule-spec.js';
 import { workflowForm } from './start/form.js';
 
@@ -61,11 +61,6 @@ export async function editSchedule({ namespace, scheduleId, signal, refresh }) {
 
 async function actionOf(workflow, values) {
   return { startWorkflow: await workflow.read(values) };
-}
-
-function explainConflict(error) {
-  if (error.code !== Code.FAILED_PRECONDITION || !/conflict token/i.test(error.message)) throw error;
-  throw new Error('The schedule has changed since you opened this form. Close it and edit the schedule again.');
 }
 
 function ruleFields({ spec = {}, policies = {}, state = {} }) {

@@ -36,7 +36,7 @@ export function chosenColumns({ params: { namespace }, query: url, signal }, tab
   const link = (changes) =>
     href('namespaces', namespace, 'workflows', { ...Object.fromEntries(url), page: '', ...changes });
   const columns = names.map((name) => {
-    const column = known.get(name) ?? { title: name, class: 'secondary', cell: (run) => attributeCell(run, name) };
+    const column = known.get(name) ?? attributeColumn(name);
     // A column that the user chose is not dropped in a narrow window.
     const style = url.has('columns') ? column.class?.replace('optional', '') : column.class;
     return sortable({ ...column, class: style }, name, url.get('query') ?? '', link);
@@ -77,16 +77,17 @@ function systemColumns(namespace) {
   });
 }
 
-function attributeCell(run, name) {
-  const fields = run.searchAttributes?.indexedFields ?? {};
-  if (!Object.hasOwn(fields, name)) return null;
-  const value = payloadValue(fields[name]);
-  if (typeOf(fields[name]) === 'Datetime') return time(value);
-  return idText(Array.isArray(value) && typeof value[0] === 'string' ? value.join(', ') : payloadSummary(fields[name]));
-}
-
-function typeOf(payload) {
-  return decodePayload({ data: payload.metadata?.type }).text;
+function attributeColumn(name) {
+  // Each value says what type it has.
+  let type;
+  const cell = ({ searchAttributes: { indexedFields: fields = {} } = {} }) => {
+    if (!Object.hasOwn(fields, name)) return null;
+    const [payload, value] = [fields[name], payloadValue(fields[name])];
+    type = decodePayload({ data: payload.metadata?.type }).text;
+    if (type === 'Datetime') return time(value);
+    return idText(Array.isArray(value) && typeof value[0] === 'string' ? value.join(', ') : payloadSummary(payload));
+  };
+  return { title: name, class: 'secondary', cell, isText: () => type === 'Text' };
 }
 
 /** Makes a column's title a link that sorts descending, then ascending, and then restores the default order. */
@@ -96,8 +97,13 @@ function sortable(column, name, query, link) {
   const current = sorted?.replaceAll('`', '') === name ? direction.toUpperCase() : null;
   const next = current ? { DESC: 'ASC' }[current] : 'DESC';
   const target = link({ query: `${condition} ${next ? `ORDER BY ${attributeText(name)} ${next}` : ''}`.trim() });
+  const onclick = (event) => {
+    if (!column.isText?.()) return;
+    event.preventDefault();
+    toast('A Text attribute cannot be sorted by.', 'neutral');
+  };
   // The table is rebuilt at each refresh, so the heading must be too.
-  const heading = () => h('a', { href: target, title: `Sort by ${name}`, 'data-focus': `sort-${name}` },
+  const heading = () => h('a', { href: target, title: `Sort by ${name}`, 'data-focus': `sort-${name}`, onclick },
     column.title, current && [' ', icon(current === 'ASC' ? 'up' : 'down')]);
   return { ...column, heading, sort: { ASC: 'ascending', DESC: 'descending' }[current] };
 }

@@ -1,7 +1,7 @@
 // Reduces a history event to the few fields that a row shows, so that a long history needs little memory.
 
 import { enumName, formatDuration, timeMs } from '../../lib/format.js';
-import { decodePayload, payloadValue } from '../../lib/payloads.js';
+import { decodePayload, payloadValue, unescaped } from '../../lib/payloads.js';
 import { clip } from './phrase.js';
 
 /**
@@ -153,7 +153,7 @@ function inputOf({ input, acceptedRequest }) {
     .map((less) => decodePayload({ ...payload, data: payload.data.slice(0, INPUT_CHARS_MAX * 2 - less) }))
     .find(({ kind }) => kind === 'json')?.text;
   const texts = payloads.slice(0, 5).filter((payload) => payload?.data).map(start).filter(Boolean);
-  return clip(texts.join(', ').replace(/\s+/g, ' '), INPUT_CHARS_MAX);
+  return clip(unescaped(texts.join(', ')).replace(/\s+/g, ' '), INPUT_CHARS_MAX);
 }
 
 function summaryOf(event) {

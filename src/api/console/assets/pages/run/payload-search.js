@@ -2,7 +2,7 @@
 
 import { applyCodec } from '../../lib/codec.js';
 import { formatCount } from '../../lib/format.js';
-import { decodePayload, payloadsIn } from '../../lib/payloads.js';
+import { decodePayload, payloadsIn, unescaped } from '../../lib/payloads.js';
 import { errorText } from '../../lib/ui.js';
 
 /** Lets the user finish typing before the first read. */
@@ -67,7 +67,5 @@ export class PayloadSearch {
 
 function searchableText(payload) {
   const { kind, text } = decodePayload(payload);
-  if (kind === 'binary') return '';
-  // Some SDKs escape every character beyond ASCII.
-  return text.replace(/\\u([0-9a-f]{4})/gi, (_, code) => String.fromCharCode(parseInt(code, 16))).toLowerCase();
+  return kind === 'binary' ? '' : unescaped(text).toLowerCase();
 }

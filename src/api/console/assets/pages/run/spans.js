@@ -33,7 +33,8 @@ const OUTCOME = /(?<!CANCEL_REQUEST)_(COMPLETED|FAILED|TIMED_OUT|CANCELED|TERMIN
 /** Returns the span of a single event. A local activity's marker is written after the activity has ended. */
 function finished(entry, { kind, attempt, from, to } = {}) {
   const outcome = entry.failed ? 'FAILED' : kind === 'Local' ? 'COMPLETED' : undefined;
-  // The worker's clock may differ from ours, so only the length is taken from the marker.
+  // The worker's clock may differ from ours, so only the length is taken from the marker. It is an estimate,
+  // because the end is on the workflow's clock.
   const started = entry.time - (to > from ? to - from : 0);
   return { entry, eventIds: [entry.id], kind, attempt, started, ended: entry.time, outcome };
 }

@@ -47,9 +47,9 @@ export function statusBanner(run) {
 /** Returns what the workflow's own code says about its state, and the messages that it takes. */
 function workerNotes(run, { kind }) {
   const { details, signals, updates } = run.metadata;
-  const list = (label, names) => names.length > 0 &&
-    [label, names.slice(0, HANDLERS_MAX).map((text) => [' ', h('code', null, clip(text, 60))]),
-      names.length > HANDLERS_MAX && ' …', ' '];
+  const list = (label, names) => names.length > 0 && h('span', { class: 'run-handlers' }, label,
+    names.slice(0, HANDLERS_MAX).map((text) => [' ', h('code', null, clip(text, 60))]),
+    names.length > HANDLERS_MAX && ' …');
   return [
     details && h('div', { class: 'run-details', role: 'group', 'aria-label': 'Current details' },
       markdownView(details, run)),

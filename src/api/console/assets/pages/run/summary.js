@@ -32,7 +32,7 @@ function basics(run) {
     ['History', [plural(info.historyLength, 'event'), size]],
     ['Attempt', (start.attempt > 1 || start.retryPolicy) && attemptText(start)],
     ['Version', version(run)],
-    ['SDK', run.history.sdk && idText(run.history.sdk)],
+    ['SDK', run.history.sdk && idText(run.history.sdk.replace(/^temporal-/, ''))],
   ];
 }
 

@@ -169,7 +169,7 @@ function cells({ span, from, started, to, attempt, state }, scale) {
       started !== undefined && bar(isInstant ? 'instant' : span.due && 'timer', started, to)),
     h('span', { class: ['run-state', tone] }, state,
       attempt > 1 && h('span', { class: 'muted' }, ` · attempt ${attempt}`)),
-    h('span', { class: 'numeric muted' }, !isInstant && formatDuration(to - from)),
+    h('span', { class: 'numeric muted' }, !isInstant && [span.kind && '≈', formatDuration(to - from)]),
   ];
 }
 

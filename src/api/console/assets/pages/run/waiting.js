@@ -232,6 +232,8 @@ function lostWorkerNote({ heartbeatTimeout, startToCloseTimeout } = {}) {
 
 function child(pending, problem) {
   const subject = say`child workflow ${name(pending.workflowId)}`;
+  // The descendant that has the problem matters, not those in between.
+  if (problem?.kind === 'child-problem') return problem;
   if (problem) {
     const text = say`Child workflow ${name(pending.workflowId)} has a problem. ${problem.text}`;
     const link = { child: { workflowId: pending.workflowId } };

@@ -58,7 +58,7 @@ export async function workflowForm({ namespace, signal }, base, examples = []) {
     const isChanged = changesOf(fields, values);
     const next = { ...base };
     if (isChanged('type')) next.workflowType = { name: values.type };
-    if (isChanged('queue')) next.taskQueue = { name: values.queue };
+    if (isChanged('queue')) next.taskQueue = { ...base.taskQueue, name: values.queue };
     if (isChanged('id')) next.workflowId = values.id;
     for (const [name] of TIMEOUTS) if (isChanged(name)) next[name] = parseDuration(values[name]);
     if (isChanged('input')) {
