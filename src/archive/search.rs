@@ -191,7 +191,7 @@ impl Matches {
 /// Rejects what could only be answered by reading the whole archive for each page.
 fn check_filter(filter: &Filter) -> Result<()> {
     let is_natural = |sort: &Sort| sort.attribute.name == "CloseTime" && sort.descending;
-    let clause = match filter.group_by_status {
+    let clause = match filter.group_by.is_some() {
         true => "GROUP BY",
         false if !filter.order_by.iter().all(is_natural) => "ORDER BY",
         false => return Ok(()),

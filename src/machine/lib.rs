@@ -33,6 +33,7 @@ pub mod nexus;
 mod payload;
 pub mod reply;
 pub mod schedule;
+pub mod stuck;
 pub mod time;
 pub mod validate;
 pub mod versioning;

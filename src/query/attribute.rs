@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::{activity, nexus};
+use bristlecone_machine::{activity, nexus, stuck};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
@@ -58,6 +58,14 @@ pub const PREDEFINED: [(&str, Kind); 17] = [
     ("TemporalExternalPayloadSizeBytes", Kind::Int),
 ];
 
+/// Attribute that says why a run or a schedule is stuck; see [`stuck`].
+pub const STUCK: &str = stuck::ATTRIBUTE;
+/// Attribute that names the queues on which a run has a waiting task, as `WorkflowTask:QUEUE` or `Activity:QUEUE`. It
+/// is not stored: a search adds it to the records that it tests.
+pub const WAITING_FOR: &str = "BristleconeWaitingFor";
+/// Attributes that Temporal does not have. The RPCs that list search attributes leave them out.
+const EXTENSIONS: [(&str, Kind); 2] = [(STUCK, Kind::KeywordList), (WAITING_FOR, Kind::KeywordList)];
+
 /// Attribute that marks internal executions, such as schedules and batch jobs. They are hidden from queries that do not
 /// mention it.
 pub const NAMESPACE_DIVISION: &str = "TemporalNamespaceDivision";
@@ -100,7 +108,7 @@ const RESERVED: [&str; 4] = ["NamespaceId", "MemoEncoding", "Memo", "VisibilityT
 
 /// Returns the type of a built-in (system or predefined) attribute, or `None` for any other name.
 pub fn type_of(name: &str) -> Option<Kind> {
-    SYSTEM.iter().chain(&PREDEFINED).find(|(known, _)| *known == name).map(|(_, kind)| *kind)
+    SYSTEM.iter().chain(&PREDEFINED).chain(&EXTENSIONS).find(|(known, _)| *known == name).map(|(_, kind)| *kind)
 }
 
 /// Returns whether `name` is reserved, so that it cannot be used for a custom search attribute.

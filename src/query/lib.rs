@@ -28,11 +28,13 @@ use std::collections::BTreeMap;
 
 use bristlecone_proto::record::Visibility;
 
-pub use attribute::{Attribute, NAMESPACE_DIVISION, PREDEFINED, SYSTEM, Standalone, is_reserved, type_of};
+pub use attribute::{
+    Attribute, NAMESPACE_DIVISION, PREDEFINED, STUCK, SYSTEM, Standalone, WAITING_FOR, is_reserved, type_of,
+};
 pub use evaluate::index_value;
 pub use memory::parsing_bytes;
 pub use plan::{Access, Probe};
-pub use resolve::{Check, Condition, Order, Sort};
+pub use resolve::{Check, Condition, GroupBy, Order, Sort};
 pub use syntax::{Expr, Literal, Operator, OrderBy, Query, Test};
 pub use text::{TextQuery, words};
 pub use time::parse_datetime;
@@ -43,8 +45,8 @@ pub use value::{Value, decode_payload, status_name};
 pub struct Filter {
     /// The `WHERE` condition. `None` matches every execution.
     pub condition: Option<Condition>,
-    /// Whether counts are grouped by execution status.
-    pub group_by_status: bool,
+    /// The attribute that counts are grouped by.
+    pub group_by: Option<GroupBy>,
     /// The `ORDER BY` keys. The default order breaks ties.
     pub order_by: Vec<Sort>,
 }
@@ -168,6 +170,19 @@ impl Filter {
     pub fn is_countable_from_counters(&self) -> bool {
         const COUNTED: [&str; 3] = ["ExecutionStatus", "WorkflowType", NAMESPACE_DIVISION];
         self.condition.as_ref().is_none_or(|condition| condition.mentions_only(&COUNTED))
+    }
+
+    /// Returns whether the filter counts all stuck workflows by reason, for which the keys of index rows suffice.
+    pub fn is_count_of_all_stuck(&self) -> bool {
+        self.group_by == Some(GroupBy::Stuck)
+            && self.condition == Some(resolve::without_divisions(Some(resolve::stuck())))
+    }
+
+    /// Returns the lookups of all tests of the attribute `name`, including negated ones.
+    pub fn probes_of(&self, name: &str) -> Vec<Probe> {
+        let mut probes = Vec::new();
+        self.condition.iter().for_each(|condition| plan::probes_of(condition, name, &mut probes));
+        probes
     }
 
     /// Returns whether the filter excludes every execution that has a [`NAMESPACE_DIVISION`].

@@ -119,6 +119,22 @@ pub(super) fn plans(condition: &Condition, words: WordLookups) -> Vec<Vec<Access
     }
 }
 
+/// Appends the lookups of all tests of the attribute `name`.
+pub(super) fn probes_of(condition: &Condition, name: &str, probes: &mut Vec<Probe>) {
+    match condition {
+        Condition::And(parts) | Condition::Or(parts) => parts.iter().for_each(|part| probes_of(part, name, probes)),
+        Condition::Not(inner) => probes_of(inner, name, probes),
+        Condition::Test(attribute, check) if attribute.name == name => {
+            for access in index_lookups(attribute, check).unwrap_or_default() {
+                if let Access::Index { probe, .. } = access {
+                    probes.push(probe);
+                }
+            }
+        }
+        Condition::Test(..) => {}
+    }
+}
+
 /// Returns a plan with one range, ordered by start time, for each state that can match.
 pub(super) fn by_start(condition: Option<&Condition>, descending: bool) -> Vec<Access> {
     let (from, to) = condition.map_or((i64::MIN, i64::MAX), start_time_range);

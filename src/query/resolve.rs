@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
-use super::attribute::{Attribute, NAMESPACE_DIVISION, Names};
+use super::attribute::{Attribute, NAMESPACE_DIVISION, Names, STUCK, WAITING_FOR};
 use super::syntax::{Expr, Literal, Operator, Query, Test};
 use super::text::TextQuery;
 use super::value::{Value, value};
@@ -74,6 +74,15 @@ pub enum Order {
     GreaterEqual,
 }
 
+/// An attribute that counts can be grouped by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GroupBy {
+    /// `ExecutionStatus`.
+    Status,
+    /// [`STUCK`]. Only stuck executions are counted, each in the groups of all its reasons.
+    Stuck,
+}
+
 /// One `ORDER BY` key. Executions that lack the attribute come last.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sort {
@@ -86,7 +95,7 @@ pub struct Sort {
 /// Converts a syntax tree into a filter, looking up attributes in `names`. For a user's query, also adds the condition
 /// that restricts it to the right kind of execution.
 pub(super) fn resolve(query: &Query, names: &Names<'_>) -> Result<Filter, FilterError> {
-    let group_by_status = group_by_status(query, names)?;
+    let group_by = group_by(query, names)?;
     let order_by = order_by(query, names)?;
     let mut resolver = Resolver { names, mentions_division: false, words: 0 };
     let condition = query.condition.as_ref().map(|expr| resolver.condition(expr)).transpose()?;
@@ -96,19 +105,25 @@ pub(super) fn resolve(query: &Query, names: &Names<'_>) -> Result<Filter, Filter
         Some(condition) if !matches!(names, Names::Typed) => Some(check_comparison_count(merge_lists(condition))?),
         condition => condition,
     };
+    let condition = match condition {
+        condition if group_by != Some(GroupBy::Stuck) || matches!(names, Names::Typed) => condition,
+        Some(condition) => Some(Condition::And(vec![stuck(), condition])),
+        None => Some(stuck()),
+    };
     let condition = match names {
         Names::Namespace(_) if !resolver.mentions_division => Some(without_divisions(condition)),
         Names::Standalone(kind, _) => Some(only_division(kind.kind_and_division().1, condition)),
         Names::Namespace(_) | Names::Typed => condition,
     };
-    Ok(Filter { condition, group_by_status, order_by })
+    Ok(Filter { condition, group_by, order_by })
 }
 
-fn group_by_status(query: &Query, names: &Names<'_>) -> Result<bool, FilterError> {
+fn group_by(query: &Query, names: &Names<'_>) -> Result<Option<GroupBy>, FilterError> {
     let error = |text: &str| Err(FilterError::NotSupported(text.into()));
     match query.group_by.as_slice() {
-        [] => Ok(false),
-        [name] if names.find(name)?.name == "ExecutionStatus" => Ok(true),
+        [] => Ok(None),
+        [name] if names.find(name)?.name == "ExecutionStatus" => Ok(Some(GroupBy::Status)),
+        [name] if names.find(name)?.name == STUCK => Ok(Some(GroupBy::Stuck)),
         [_] => error("'GROUP BY' clause is only supported for ExecutionStatus"),
         _ => error("'GROUP BY' clause supports only a single field"),
     }
@@ -121,6 +136,9 @@ fn order_by(query: &Query, names: &Names<'_>) -> Result<Vec<Sort>, FilterError> 
         if attribute.kind == Kind::Text {
             return Err(FilterError::NotSupported("unable to sort by search attribute type Text".into()));
         }
+        if attribute.name == WAITING_FOR {
+            return Err(FilterError::NotSupported(format!("unable to sort by {WAITING_FOR}")));
+        }
         // A second key on the same attribute cannot break a tie.
         if sorts.iter().any(|sort| sort.attribute == attribute) {
             continue;
@@ -131,6 +149,11 @@ fn order_by(query: &Query, names: &Names<'_>) -> Result<Vec<Sort>, FilterError> 
         sorts.push(Sort { attribute, descending: by.descending });
     }
     Ok(sorts)
+}
+
+/// Returns the condition that an execution is stuck.
+pub(super) fn stuck() -> Condition {
+    Condition::Test(Attribute { name: STUCK.to_owned(), kind: Kind::KeywordList }, Check::Present)
 }
 
 /// Restricts `condition` to executions that have no namespace division.

@@ -370,9 +370,9 @@ fn datetimes_of_any_year_are_compared_and_sorted_exactly() {
 
 #[test]
 fn parses_group_by_status() {
-    assert!(parse("GROUP BY ExecutionStatus").expect("valid").group_by_status);
+    assert_eq!(parse("GROUP BY ExecutionStatus").expect("valid").group_by, Some(crate::GroupBy::Status));
     let filter = parse("WorkflowType = 'Order' group by `ExecutionStatus`").expect("valid");
-    assert!(filter.group_by_status && filter.matches(&execution()));
+    assert!(filter.group_by.is_some() && filter.matches(&execution()));
 }
 
 #[test]
@@ -512,12 +512,12 @@ proptest! {
     #[test]
     fn filter_round_trips_through_text(
         condition in proptest::option::of(condition()),
-        group_by_status: bool,
+        group_by in proptest::option::of(proptest::sample::select(vec![crate::GroupBy::Status, crate::GroupBy::Stuck])),
         order_by in proptest::collection::vec(sort(), 0..3),
     ) {
         let mut order_by = order_by;
         order_by.dedup_by(|a, b| a.attribute == b.attribute);
-        let filter = Filter { condition, group_by_status, order_by };
+        let filter = Filter { condition, group_by, order_by };
         prop_assert_eq!(Filter::from_text(&filter.to_string()), Ok(filter.clone()));
         filter.matches(&execution());
     }

@@ -200,6 +200,8 @@ bugs! {
     SilentShardUncounted,
     /// A request to all shards trusts the shard map, and does not check which slots the responses cover.
     FanOutIncomplete,
+    /// The index keeps a reason for being stuck after the run has recovered.
+    StuckIndexKept,
     /// Continue-as-new drops the receipts that deduplicate incoming messages.
     ReceiptsLost,
     /// Recovery mistakes a lost log tail for one that was never written.

@@ -27,6 +27,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::OutgoingLeadersAlternate => &["moves"],
         Bug::ParentKeepsSlots => &["ownership"],
         Bug::FanOutIncomplete => &["lists"],
+        Bug::StuckIndexKept => &["consistency"],
         Bug::FailedOfferClaimed | Bug::EarlyClaimsKept => &["early-offers"],
         Bug::SnapshotViewReopened => &["snapshots", "consistency"],
         Bug::RunOwnerUnchecked

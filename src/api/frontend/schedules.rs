@@ -56,7 +56,10 @@ pub(super) fn query(query: &str) -> Result<String> {
     }
     names.extend(parsed.group_by.iter().map(String::as_str));
     names.extend(parsed.order_by.iter().map(|by| by.name.as_str()));
-    match names.iter().find(|name| query::is_reserved(name) && **name != "TemporalSchedulePaused") {
+    match names
+        .iter()
+        .find(|name| query::is_reserved(name) && !["TemporalSchedulePaused", query::STUCK].contains(*name))
+    {
         Some(name) => {
             Err(reply::invalid_argument(format!("invalid query filter for schedules: cannot filter on {name:?}")))
         }

@@ -20,7 +20,7 @@ use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::CountWorkflowExecutionsResponse;
 use bristlecone_proto::temporal::api::workflowservice::v1::count_workflow_executions_response::AggregationGroup;
 use bristlecone_query as query;
-use bristlecone_query::{Attribute, Check, Condition, Filter, Order, Value};
+use bristlecone_query::{Attribute, Check, Condition, Filter, GroupBy, Order, Value};
 use bytes::Bytes;
 use prost_types::Timestamp;
 
@@ -59,7 +59,7 @@ impl Frontend {
         page_size: i32,
         token: &[u8],
     ) -> Result<Page> {
-        if filter.group_by_status {
+        if filter.group_by.is_some() {
             return Err(reply::invalid_argument("invalid query: operation is not supported: 'GROUP BY' clause"));
         }
         let query_hash = xxhash_rust::xxh3::xxh3_64(filter.to_string().as_bytes());
@@ -103,14 +103,16 @@ impl Frontend {
         filter: &Filter,
     ) -> Result<CountWorkflowExecutionsResponse> {
         let counted = self.visibility().count(&namespace.id, filter, call.work_deadline()).await?;
-        if !filter.group_by_status {
-            return Ok(CountWorkflowExecutionsResponse { count: counted.count, groups: Vec::new() });
-        }
-        // Shards report the groups by name. Temporal orders them by status number.
-        let names = (0..).map_while(|number: i32| Status::try_from(number).ok()).map(query::status_name);
-        let groups: Vec<AggregationGroup> =
-            names.filter_map(|name| Some(group(&name, *counted.groups.get(&name)?))).collect();
-        Ok(CountWorkflowExecutionsResponse { count: groups.iter().map(|group| group.count).sum(), groups })
+        let groups = match filter.group_by {
+            None => Vec::new(),
+            Some(GroupBy::Status) => {
+                // Shards report the groups by name. Temporal orders them by status number.
+                let names = (0..).map_while(|number: i32| Status::try_from(number).ok()).map(query::status_name);
+                names.filter_map(|name| Some(group(&name, *counted.groups.get(&name)?))).collect()
+            }
+            Some(GroupBy::Stuck) => counted.groups.iter().map(|(reason, count)| group(reason, *count)).collect(),
+        };
+        Ok(CountWorkflowExecutionsResponse { count: counted.count, groups })
     }
 
     /// Returns the position in a page token, which must belong to this namespace and query.
@@ -170,11 +172,11 @@ pub(super) fn parse(query: &str, namespace: &record::Namespace) -> std::result::
     Filter::parse(query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
 }
 
-fn group(status: &str, count: i64) -> AggregationGroup {
+fn group(name: &str, count: i64) -> AggregationGroup {
     let metadata = [("encoding", "json/plain"), ("type", "Keyword")];
     let payload = Payload {
         metadata: metadata.map(|(key, value)| (key.to_owned(), Bytes::from_static(value.as_bytes()))).into(),
-        data: format!("{status:?}").into(),
+        data: serde_json::Value::from(name).to_string().into(),
         ..Payload::default()
     };
     AggregationGroup { group_values: vec![payload], count }

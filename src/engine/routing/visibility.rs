@@ -15,8 +15,9 @@ use bristlecone_base::memory::{self, Budget, Charge, Priority, Tenant};
 use bristlecone_base::prometheus::Operation;
 use bristlecone_base::traces::{self, Span, attribute};
 use bristlecone_machine::reply;
+use bristlecone_proto::Feature;
 use bristlecone_proto::node::{ListPage, Scan, VisibilityQuery, list_page, request, response};
-use bristlecone_query::{Check, Condition, Filter, Value};
+use bristlecone_query::{Check, Condition, Filter, STUCK, Value, WAITING_FOR};
 use bristlecone_storage::state::Read;
 use bristlecone_storage::state::keys::{SLOTS, Slot, slot_of};
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use super::errors::{unavailable, unexpected_response};
 use super::fan_out::{divide, fan_out, owned_slots};
 use super::{LocalStore, Result, Router};
 use crate::metadata::slots;
-use crate::visibility::{SearchError, page_bytes, rows_in_page, search};
+use crate::visibility::{SearchError, add_to_group, page_bytes, rows_in_page, search};
 
 /// Time limit of a search's first attempt. A search that exceeds it is restarted as a long search.
 const SHORT_SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
@@ -63,7 +64,7 @@ impl VisibilityClient {
     ///
     /// # Errors
     /// `UNAVAILABLE` if a shard has no leader or its search times out, `RESOURCE_EXHAUSTED` if the memory budget is
-    /// used up, or `DEADLINE_EXCEEDED`.
+    /// used up, `FAILED_PRECONDITION` if an attribute needs a higher feature level, or `DEADLINE_EXCEEDED`.
     pub async fn list(
         &self,
         namespace_id: &str,
@@ -87,7 +88,7 @@ impl VisibilityClient {
         .await
     }
 
-    /// Counts the matching executions, also per status if the filter has a `GROUP BY`.
+    /// Counts the matching executions, also per group if the filter has a `GROUP BY`.
     ///
     /// # Errors
     /// The same as for [`VisibilityClient::list`].
@@ -96,8 +97,8 @@ impl VisibilityClient {
             let mut total = ListPage::default();
             let take = |page: ListPage| -> Result<()> {
                 total.count += page.count;
-                for (status, count) in page.groups {
-                    *total.groups.entry(status).or_default() += count;
+                for (name, count) in page.groups {
+                    add_to_group(&mut total, &name, count);
                 }
                 Ok(())
             };
@@ -136,6 +137,10 @@ impl VisibilityClient {
         take: impl FnMut(ListPage) -> Result<()>,
         deadline: Instant,
     ) -> Result<()> {
+        // An older node does not know these attributes.
+        if let Some(name) = [STUCK, WAITING_FOR].into_iter().find(|name| !filter.probes_of(name).is_empty()) {
+            self.router.meta().require(Feature::StuckRuns, &format!("the search attribute {name}"))?;
+        }
         let only = filter.condition.as_ref().and_then(only_workflow_id).map(|id| slot_of(&list.namespace_id, id));
         let parts = divide(&self.router.meta(), only.map_or(slots::ALL, |slot| slot..slot + 1));
         let concurrency = (QUERY_FAN_OUT_BYTES / list.query.len().max(1)).min(parts.len()).max(1);

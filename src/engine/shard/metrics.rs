@@ -76,6 +76,7 @@ impl BatchMetrics {
                     self.sample(&series.transitions, head.transitions as f64);
                 }
                 Row::Task { key, task: Some(_) } => self.count(series.tasks_added(key.kind), 1),
+                Row::Visibility { run_id, now: Some(_), .. } => runs::record_stuck(self, transition, run_id),
                 Row::History { run_id, first_event_id, events } => {
                     runs::record(self, transition, run_id, *first_event_id, events);
                 }

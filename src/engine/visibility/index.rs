@@ -19,7 +19,8 @@ use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
-use bristlecone_query::{NAMESPACE_DIVISION, Value, decode_payload, index_value, words};
+use bristlecone_query::{NAMESPACE_DIVISION, STUCK, Value, decode_payload, index_value, words};
+use bristlecone_storage::planted;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Attribute, Id, IndexValue, Key, OPEN, Slot, Text};
 
@@ -42,6 +43,11 @@ pub fn write(
     // Each index row is put once and deleted once, which allows RocksDB's `SingleDelete`. A plain delete would leave a
     // tombstone among the open runs for every run that closes, and queries would have to skip all of those tombstones.
     for row in old.difference(&new) {
+        if planted!(StuckIndexKept)
+            && matches!(row, Key::Index { attribute: Attribute::Named { name }, .. } if &**name == STUCK)
+        {
+            continue;
+        }
         batch.single_delete(&row.encode(slot));
     }
     for row in new.difference(&old) {

@@ -11,4 +11,4 @@ mod search;
 
 pub use audit::{Audit, Suspect, audit};
 pub use reindex::{RECORDS_MAX as REINDEX_RECORDS_MAX, Reindex};
-pub use search::{SearchError, page_bytes, rows_in_page, search};
+pub use search::{SearchError, add_to_group, page_bytes, rows_in_page, search};

@@ -6,12 +6,13 @@
 //! representative. For every candidate run that the plan finds, the record is read and tested against the full filter.
 //!
 //! A response reflects a single point in time, and at most one page of records is held in memory. A count that filters
-//! only on status, type and division is served from the counters.
+//! only on status, type and division is served from the counters, and one of all stuck workflows from the index.
 
 mod lookup;
 mod scan;
 #[cfg(test)]
 mod tests;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
@@ -23,13 +24,16 @@ use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 use bristlecone_query as query;
-use bristlecone_query::{Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
+use bristlecone_query::{
+    Access, Filter, GroupBy, NAMESPACE_DIVISION, Probe, STUCK, Value, WAITING_FOR, decode_payload, index_value,
+};
 use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPEN, Part, Slot, Text};
 use bristlecone_storage::state::{Cursor, Direction, Error, KeyRange, Read};
 use bytes::Bytes;
 use prost::Message;
 
 use self::lookup::Lookup;
+use self::waiting::Waiting;
 use super::index::order_of;
 
 /// Number of ranges and rows visited between two deadline checks.
@@ -47,6 +51,8 @@ const BUDGETS: u32 = 5;
 /// Costs of a seek and of a record read, where visiting an index row costs 1.
 const SEEK_COST: u64 = 8;
 const RECORD_COST: u64 = 8;
+/// Maximum number of groups in a count.
+const GROUPS_MAX: usize = 1_000;
 
 /// Why a query failed.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +85,9 @@ pub fn search(
         return Ok(count_by_counters(rows, slots, filter, &list.namespace_id)?);
     }
     let deadline = Instant::now() + time_max;
+    if list.count_only && filter.is_count_of_all_stuck() {
+        return count_stuck(rows, slots, &list.namespace_id, deadline);
+    }
     let plan = choose(rows, &slots, filter, list, deadline)?;
     let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
     let mut search = Search::new(rows, filter, list, page_size, deadline);
@@ -87,6 +96,19 @@ pub fn search(
     search.page.rows = search.best.into_iter().map(row).collect();
     search.page.is_truncated = search.cut.is_some();
     Ok(search.page)
+}
+
+/// Adds to the count of a group. Only the first 1,000 groups by name are kept, so their counts stay exact however the
+/// counts of shards are merged.
+pub fn add_to_group(page: &mut ListPage, name: &str, runs: i64) {
+    if let Some(count) = page.groups.get_mut(name) {
+        *count += runs;
+        return;
+    }
+    page.groups.insert(name.to_owned(), runs);
+    if page.groups.len() > GROUPS_MAX {
+        page.groups.pop_last();
+    }
 }
 
 /// Returns how many of the leading rows fit into a page, given the size of each. Always at least one.
@@ -149,6 +171,7 @@ struct Search<'a> {
     /// Set when the filter cannot match schedules or standalone activities, whose index rows are marked (see
     /// `index::mark`).
     skips_marked: bool,
+    waiting: Waiting,
 }
 
 /// The close and start times, in Unix nanoseconds, that position a run in the default order.
@@ -184,6 +207,7 @@ impl<'a> Search<'a> {
             cost_max: u64::MAX,
             rows_only: false,
             skips_marked: filter.excludes_divisions(),
+            waiting: Waiting::new(filter),
         }
     }
 
@@ -266,9 +290,10 @@ impl<'a> Search<'a> {
             )) if self.filter.is_ordered_by_workflow_id() => (self.place_by_id(&value, close.0, start.0, &run), run),
             Ok((_, Key::Index { start, run, .. })) if sorted == Sorted::Starts => (self.place_by_start(start.0), run),
             Ok((_, Key::Index { close, start, run, .. })) => (self.place(close.0, start.0, &run, sorted), run),
+            Ok((_, Key::Task { run, .. })) => (Placement::Candidate, run),
             Ok((_, Key::Visibility { run, .. })) => {
                 if seen.is_none_or(|seen| seen.insert(run.into_owned())) {
-                    self.candidate(value)?;
+                    self.candidate(slot, value)?;
                 }
                 return Ok(next);
             }
@@ -291,7 +316,7 @@ impl<'a> Search<'a> {
         }
         let record = Key::Visibility { namespace: Id::new(&self.list.namespace_id), run };
         if let Some(record) = self.store.get(&record.encode(slot))? {
-            self.candidate(&record)?;
+            self.candidate(slot, &record)?;
         }
         Ok(next)
     }
@@ -363,7 +388,7 @@ impl<'a> Search<'a> {
         if is_late { Err(SearchError::TooLong) } else { Ok(()) }
     }
 
-    fn candidate(&mut self, record: &[u8]) -> Result<(), SearchError> {
+    fn candidate(&mut self, slot: Slot, record: &[u8]) -> Result<(), SearchError> {
         self.cost += RECORD_COST;
         // A large filter can take milliseconds for one record.
         if Instant::now() > self.deadline {
@@ -371,12 +396,16 @@ impl<'a> Search<'a> {
         }
         let decoded =
             Visibility::decode(record).map_err(|error| crate::loader::report_undecodable("visibility", &error));
-        let Ok(run) = decoded else { return Ok(()) };
+        let Ok(mut run) = decoded else { return Ok(()) };
+        self.waiting.annotate(&mut run, self.store, (slot, &self.list.namespace_id), self.deadline)?;
         if !self.filter.matches(&run) {
             return Ok(());
         }
         if self.list.count_only {
-            count(&mut self.page, run.status(), 1);
+            match self.filter.group_by {
+                Some(GroupBy::Stuck) => count_by_reason(&mut self.page, &run),
+                Some(GroupBy::Status) | None => count(&mut self.page, run.status(), 1),
+            }
             return Ok(());
         }
         let (close, start) = order_of(&run);
@@ -424,6 +453,43 @@ enum Placement {
 fn count(page: &mut ListPage, status: Status, runs: i64) {
     page.count += runs;
     *page.groups.entry(query::status_name(status)).or_default() += runs;
+}
+
+fn count_by_reason(page: &mut ListPage, run: &Visibility) {
+    page.count += 1;
+    let reasons = run.search_attributes.as_ref().and_then(|attributes| attributes.indexed_fields.get(STUCK));
+    for reason in reasons.map(|reasons| decode_payload(reasons, Kind::KeywordList)).unwrap_or_default() {
+        if let Value::Text(reason) = reason {
+            add_to_group(page, &reason, 1);
+        }
+    }
+}
+
+/// Counts the stuck workflows by reason, without reading their records. Internal workflows are never stuck.
+fn count_stuck(
+    store: &dyn Read,
+    slots: Range<Slot>,
+    namespace_id: &str,
+    deadline: Instant,
+) -> Result<ListPage, SearchError> {
+    let mut page = ListPage::default();
+    let mut cursor = store.cursor(&keys::slot_range(slots.start, slots.end))?;
+    for slot in slots {
+        let mut runs = BTreeSet::new();
+        cursor.scan(&keys::index(slot, namespace_id, &attribute(STUCK)), Direction::Forward, &mut |key, mark| {
+            if mark.is_empty()
+                && let Ok((_, Key::Index { value: IndexValue::Keyword { value }, run, .. })) = Key::parse(key)
+            {
+                page.count += i64::from(runs.insert(run.into_owned()));
+                add_to_group(&mut page, &value, 1);
+            }
+            ControlFlow::Continue(())
+        })?;
+        if Instant::now() > deadline {
+            return Err(SearchError::TooLong);
+        }
+    }
+    Ok(page)
 }
 
 /// Appends the sort key of the default order: open runs first, then by latest close time, then latest start time.
@@ -543,6 +609,10 @@ impl Search<'_> {
                     status.map_or(all, |status| (Attribute::StatusByStart, index_value(Value::Status(status))));
                 let range = keys::index_started(slot, namespace_id, &attribute, &value, from, to);
                 vec![Rows { range, direction, sorted: Sorted::Starts }]
+            }
+            Access::Index { name, probe } if name == WAITING_FOR => {
+                let tasks = waiting::task_rows(slot, namespace_id, probe);
+                tasks.map(|range| Rows::forward(range, Sorted::No)).into_iter().collect()
             }
             Access::Index { name, probe } => self.of_probe(slot, &attribute(name), probe),
         }

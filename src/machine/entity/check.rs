@@ -13,7 +13,7 @@ use crate::entity::draft::state_size;
 use crate::entity::outbox;
 use crate::entity::{Due, DueKind, Entity, Run};
 use crate::time::nanos;
-use crate::{activity, nexus, schedule};
+use crate::{activity, nexus, schedule, stuck};
 
 /// A description of a violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,6 +70,7 @@ fn check_run(run: &Run) -> Result<(), String> {
     ensure(head.buffered_bytes >= 0, "buffered byte count is negative")?;
     ensure(head.transitions > 0, "transition count is not positive")?;
     ensure(head.state_bytes == state_size(run), "recorded state size does not match the rows")?;
+    ensure(head.stuck.is_empty() || head.stuck == stuck::of_run(run), "reasons for being stuck are out of date")?;
     check_indexes(run)?;
     if !run.is_running() {
         ensure(!run.has_started_task() && run.soft_start.is_none(), "closed run has a started workflow task")?;

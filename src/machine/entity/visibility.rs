@@ -11,7 +11,7 @@ use crate::entity::Run;
 use crate::time::{duration_nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
 use crate::workflow::successor;
-use crate::{nexus, payload};
+use crate::{nexus, payload, stuck};
 
 /// Returns the visibility record of a run.
 pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
@@ -60,10 +60,11 @@ fn search_attributes(kind: EntityKind, run: &Run) -> Option<SearchAttributes> {
     let own = with_registered_types(run.fields.search_attributes.as_ref(), &run.fields.registered_types);
     let (count, bytes) = (run.head.external_payload_count, run.head.external_payload_bytes);
     let is_external = count > 0 && !run.is_running();
-    if run.head.standalone.is_none() && !is_external {
+    if run.head.standalone.is_none() && !is_external && run.head.stuck.is_empty() {
         return own;
     }
     let mut attributes = own.unwrap_or_default();
+    stuck::add_attribute(&run.head.stuck, &mut attributes);
     let division = match kind {
         EntityKind::Workflow | EntityKind::Schedule => None,
         EntityKind::Activity => Some(standalone::DIVISION),

@@ -15,7 +15,6 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{
     EntityId, Rejection, ScheduledClosed, ScheduledStart, ScheduledWatch, input, reply::Kind as ReplyKind,
 };
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{
     WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
@@ -27,11 +26,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelWorkflowExecutionRequest, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
     TerminateWorkflowExecutionRequest,
 };
+use bristlecone_proto::{Feature, record};
 use jiff::Timestamp;
 use prost::Message;
 
 use super::{Missed, advance};
 use crate::entity::draft::Draft;
+use crate::stuck::PAUSED_BY_FAILURE;
 use crate::time::{SECOND, UnixNanos, nanos, timestamp};
 use crate::workflow::start as workflow_start;
 use crate::workflow::start::policy::{self, Decision};
@@ -40,6 +41,8 @@ use crate::{Step, payload, reply};
 const RECENT_ACTIONS: usize = 10;
 /// A result or failure is passed to the next run only if it is at least this far below the blob size limit.
 const OVERHEAD_BYTES: usize = 1_024;
+/// How much of the message of a rejected start is kept.
+const REJECTION_CHARS_MAX: usize = 200;
 
 // ---------------------------------------------------------------- sent by the schedule
 
@@ -284,12 +287,16 @@ fn is_for_run(message: &ScheduledClosed, first_run_id: &str) -> bool {
 
 /// Handles the reply to a `ScheduledStart`.
 pub(crate) fn started(draft: &mut Draft<'_>, message: &ScheduledStart, outcome: &Result<ReplyKind, Rejection>) {
-    let now = draft.now();
+    let (now, counts_streaks) = (draft.now(), draft.ctx().has_feature(Feature::StuckRuns));
     let Some(schedule) = draft.schedule_mut() else { return };
     let Some(starting) = take_starting(&mut schedule.head, message.action) else { return };
     if let Ok(ReplyKind::Start(response)) = outcome {
         record_start(&mut schedule.head, starting, &response.run_id, now);
     } else {
+        if counts_streaks && let Err(rejection) = outcome {
+            schedule.head.rejected_starts = schedule.head.rejected_starts.saturating_add(1);
+            schedule.head.last_rejection = rejection.message.chars().take(REJECTION_CHARS_MAX).collect();
+        }
         advance::record_miss(draft, Missed::Rejected);
     }
     advance::run(draft);
@@ -338,6 +345,7 @@ fn take_starting(head: &mut record::ScheduleHead, action: u64) -> Option<record:
 fn record_start(head: &mut record::ScheduleHead, starting: record::ScheduleStarting, run_id: &str, now: UnixNanos) {
     let record::ScheduleStarting { workflow_id, schedule_time, overlapping, .. } = starting;
     head.action_count += 1;
+    (head.skipped_actions, head.rejected_starts, head.last_rejection) = (0, 0, String::new());
     if head.recent_actions.len() >= RECENT_ACTIONS {
         head.recent_actions.remove(0);
     }
@@ -356,7 +364,7 @@ fn record_start(head: &mut record::ScheduleHead, starting: record::ScheduleStart
 
 /// Records a workflow's outcome, applies `pause_on_failure`, and keeps the result or failure for the next run.
 fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
-    let now = draft.now();
+    let (now, counts_streaks) = (draft.now(), draft.ctx().has_feature(Feature::StuckRuns));
     let Some(execution) = &message.execution else { return };
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
@@ -364,8 +372,17 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
         record_start(head, starting, &execution.run_id, now);
     }
     let recent = head.recent_actions.iter_mut().find(|action| action.start_workflow_result.as_ref() == Some(execution));
+    // A close can be reported twice: by its own message, and in the reply to a `ScheduledWatch`.
+    let is_repeated = recent.as_ref().is_some_and(|action| action.start_workflow_status == message.status);
     if let Some(action) = recent {
         action.start_workflow_status = message.status;
+    }
+    match message.status() {
+        Status::Completed => head.failed_runs = 0,
+        Status::Failed | Status::TimedOut if counts_streaks && !is_repeated => {
+            head.failed_runs = head.failed_runs.saturating_add(1);
+        }
+        _ => {}
     }
     let running = head.running.iter().position(|run| run.first_run_id == execution.run_id);
     let Some(running) = running else { return };
@@ -377,9 +394,9 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
         let note = match message.status() {
             Status::Failed => {
                 let failure = message.failure.as_ref().map_or("", |failure| &failure.message);
-                Some(format!("paused due to workflow failure: {id}: {failure}"))
+                Some(format!("{PAUSED_BY_FAILURE} failure: {id}: {failure}"))
             }
-            Status::TimedOut => Some(format!("paused due to workflow timeout: {id}")),
+            Status::TimedOut => Some(format!("{PAUSED_BY_FAILURE} timeout: {id}")),
             _ => None,
         };
         if let Some(note) = note {

@@ -3,8 +3,8 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
+use bristlecone_proto::{Feature, record};
 use prost::Message;
 
 use super::describe::{FutureTimes, future_times};
@@ -53,7 +53,11 @@ pub enum Missed {
 
 /// Counts a missed action.
 pub(super) fn record_miss(draft: &mut Draft<'_>, reason: Missed) {
+    let counts_streaks = draft.ctx().has_feature(Feature::StuckRuns);
     let Some(schedule) = draft.schedule_mut() else { return };
+    if counts_streaks && matches!(reason, Missed::Overlap | Missed::BufferFull) {
+        schedule.head.skipped_actions = schedule.head.skipped_actions.saturating_add(1);
+    }
     match reason {
         Missed::Late => schedule.head.missed_catchup_window += 1,
         Missed::Overlap => schedule.head.overlap_skipped += 1,

@@ -22,7 +22,7 @@ use crate::entity::draft::Draft;
 use crate::time::{UnixNanos, nanos, timestamp};
 use crate::validate::INTERNAL_TASK_QUEUE;
 use crate::validate::search_attributes::with_registered_types;
-use crate::{Step, payload, reply};
+use crate::{Step, payload, reply, stuck};
 
 /// The memo field of the visibility record that holds the encoded `ScheduleListInfo`.
 pub const LIST_INFO: &str = "ScheduleInfo";
@@ -141,6 +141,7 @@ fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) ->
     ] {
         attributes.indexed_fields.insert(name.to_string(), payload::search_attribute(kind, value));
     }
+    stuck::add_attribute(&stuck::of_schedule(head), &mut attributes);
     record::Visibility {
         workflow_id: entity.encoded_id.clone(),
         run_id: definition.run_id.clone(),

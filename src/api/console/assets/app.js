@@ -11,6 +11,7 @@ start([
   { path: NS, page: 'namespace.js', section: 'namespaces' },
   { path: `${NS}/workflows`, page: 'workflows.js', section: 'workflows' },
   { path: `${NS}/workflows/:workflowId/:runId?/:tab?`, page: 'run/index.js', style: 'run.css', section: 'workflows' },
+  { path: `${NS}/attention`, page: 'attention/index.js', style: 'attention.css', section: 'attention' },
   { path: `${NS}/archival`, page: 'archival.js', section: 'archival' },
   { path: `${NS}/archival/:workflowId/:runId/:tab?`, page: 'run/index.js', style: 'run.css', section: 'archival' },
   { path: `${NS}/activities`, page: 'activities.js', section: 'activities' },

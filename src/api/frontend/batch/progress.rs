@@ -1,9 +1,14 @@
 //! The progress of a batch job, as stored in its heartbeats, its result and its memo.
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowExecution};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+/// Maximum number of failures that a job keeps, and of characters in the reason of each. Every heartbeat has them all.
+const FAILURES_MAX: usize = 20;
+const REASON_CHARS_MAX: usize = 300;
 
 /// The state of a running job. Field names match Temporal's, for tools that read heartbeats and memos.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +25,19 @@ pub struct Progress {
     pub pending: Vec<Target>,
     /// Whether the current page is the last.
     pub is_last: bool,
+    /// The first executions on which the operation failed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<FailedTarget>,
+}
+
+/// An execution on which the operation failed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FailedTarget {
+    /// The id of the workflow or standalone activity.
+    pub business_id: String,
+    pub run_id: String,
+    pub reason: String,
 }
 
 /// The position of a job's scan; see `Scan` and `ScanPosition` in `node.proto`.
@@ -61,13 +79,20 @@ pub struct Stats {
 
 impl Progress {
     /// Records the outcome for an execution of the current page. Does nothing if it is no longer pending.
-    pub fn done(&mut self, target: &Target, succeeded: bool) {
+    pub fn done(&mut self, target: &Target, outcome: Result<(), String>) {
         let Some(place) = self.pending.iter().position(|pending| pending == target) else { return };
         self.pending.swap_remove(place);
-        if succeeded {
+        let Err(reason) = outcome else {
             self.success_count += 1;
-        } else {
-            self.error_count += 1;
+            return;
+        };
+        self.error_count += 1;
+        if self.failures.len() < FAILURES_MAX {
+            self.failures.push(FailedTarget {
+                business_id: EntityKind::decode(&target.workflow_id).1.to_owned(),
+                run_id: target.run_id.clone(),
+                reason: reason.chars().take(REASON_CHARS_MAX).collect(),
+            });
         }
     }
 }
@@ -104,9 +129,9 @@ mod tests {
         let pending = (1..=3).map(execution).collect();
         let cursor = Some(Cursor { sort_key: vec![0, 255], ..Cursor::default() });
         let mut progress = Progress { cursor, total_estimate: 3, pending, ..Progress::default() };
-        progress.done(&execution(1), true);
-        progress.done(&execution(1), true);
-        progress.done(&execution(3), false);
+        progress.done(&execution(1), Ok(()));
+        progress.done(&execution(1), Ok(()));
+        progress.done(&execution(3), Err("rejected".into()));
         let read: Progress = read(Some(&payloads(json(&progress)))).expect("progress round-trips");
         assert_eq!(read, progress);
         assert_eq!((read.success_count, read.error_count), (1, 1));

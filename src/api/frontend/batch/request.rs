@@ -202,7 +202,7 @@ pub fn filter(
         EntityKind::Activity => Filter::parse_for(Standalone::Activities, &request.visibility_query, custom)?,
         _ => Filter::parse(&request.visibility_query, custom)?,
     };
-    if filter.group_by_status {
+    if filter.group_by.is_some() {
         return Err(FilterError::NotSupported("'GROUP BY' clause".into()));
     }
     filter.order_by.clear();

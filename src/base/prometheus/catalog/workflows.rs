@@ -67,6 +67,9 @@ pub(super) const METRICS: &[Metric] = &[
     counter("execution_time_skipping_transitioned_count", "Time skips and completed fast-forwards.")
         .by(NAMESPACE)
         .on_first_use(),
+    counter("workflow_stuck", "Times that a run became stuck for a reason other than a missing worker.")
+        .by(NAMESPACE)
+        .on_first_use(),
     counter("schedule_action_success", "Workflows that schedules started.").by(NAMESPACE),
     histogram(
         "schedule_action_delay",

@@ -66,6 +66,14 @@ pub(super) fn record(
     }
 }
 
+/// Counts a run that a step has marked as stuck.
+pub(super) fn record_stuck(batch: &mut BatchMetrics, transition: &Transition<'_>, run_id: &str) {
+    let was_stuck = transition.before.runs.get(run_id).is_some_and(|run| !run.head.stuck.is_empty());
+    if !was_stuck && transition.run(run_id).is_some_and(|run| !run.head.stuck.is_empty()) {
+        batch.count(&transition.namespace.counter("workflow_stuck", &[], &[]), 1);
+    }
+}
+
 impl Group for TypeSeries {
     fn new(registrar: &mut Registrar<'_>) -> Self {
         Self {

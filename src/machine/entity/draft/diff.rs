@@ -217,10 +217,12 @@ impl Draft<'_> {
     }
 
     fn visibility_row(&self, before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
-        // An open workflow's record changes only with its status, memo or search attributes. For a standalone activity,
-        // the start delay and task queue can change too.
+        // An open workflow's record changes only with its status, memo, search attributes or reasons for being stuck.
+        // For a standalone activity, the start delay and task queue can change too.
         let same = |before: &Run| {
-            before.head.status == now.head.status && Arc::ptr_eq(&before.fields, &now.fields) && now.is_running()
+            (before.head.status, &before.head.stuck) == (now.head.status, &now.head.stuck)
+                && Arc::ptr_eq(&before.fields, &now.fields)
+                && now.is_running()
         };
         if now.head.standalone.is_none() && before.is_some_and(same) {
             return;

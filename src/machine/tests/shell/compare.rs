@@ -107,6 +107,7 @@ fn replayable_head(run: &Run) -> record::Head {
         cancel_request_id: String::new(),
         workflow_task_problems: 0,
         last_problem: String::new(),
+        stuck: Vec::new(),
         workflow_task_stamp: 0,
         next_workflow_task_attempt: 0,
         close_attempted: false,

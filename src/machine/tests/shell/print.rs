@@ -271,7 +271,10 @@ fn row_lines(row: &Row) -> Vec<String> {
                     .as_ref()
                     .map_or("–".to_string(), |v: &bristlecone_proto::record::Visibility| status_name(v.status))
             };
-            vec![format!("visibility {} → {}", status(before), status(now))]
+            let attributes = now.as_ref().and_then(|now| now.search_attributes.as_ref());
+            let stuck = attributes.and_then(|all| all.indexed_fields.get(bristlecone_machine::stuck::ATTRIBUTE));
+            let stuck = stuck.map(|reasons| format!(" stuck {}", String::from_utf8_lossy(&reasons.data)));
+            vec![format!("visibility {} → {}{}", status(before), status(now), stuck.unwrap_or_default())]
         }
         Row::Permit { scheduled_event_id, permit: Some(permit), .. } => {
             vec![format!("+permit {scheduled_event_id} {} {:?}", permit.task_queue, permit.fairness_key)]

@@ -79,6 +79,15 @@ pub fn tasks_from(
     all.clone().from(&all.with(&priority).with(&scheduled))
 }
 
+/// Returns the range of a namespace's tasks, or of those of one queue, given as its kind and name.
+pub fn namespace_tasks(slot: Slot, namespace_id: &str, queue: Option<(u8, &str)>) -> KeyRange {
+    let all = Prefix::new(slot, 0x20).with(&Id::new(namespace_id));
+    match queue {
+        Some((kind, name)) => all.with(&kind).with(&Text::from(name)).range(),
+        None => all.range(),
+    }
+}
+
 /// Returns the range of all entity deadlines in a slot, earliest first.
 pub fn deadlines(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x22).range()

@@ -5,6 +5,7 @@ import { href } from '../lib/router.js';
 /** The sections that show one namespace. */
 export const NAMESPACE_SECTIONS = [
   { id: 'workflows', label: 'Workflows', icon: 'workflow', key: 'w' },
+  { id: 'attention', label: 'Needs attention', icon: 'warning', key: 'e' },
   { id: 'activities', label: 'Activities', icon: 'activity', key: 'a' },
   { id: 'schedules', label: 'Schedules', icon: 'schedule', key: 's' },
   { id: 'task-queues', label: 'Task queues', icon: 'queue', key: 't' },

@@ -5,6 +5,7 @@ import { h, replace } from '../lib/dom.js';
 import { truncate } from '../lib/format.js';
 import { href, runHref } from '../lib/router.js';
 import { badge, emptyState, idText, pageHeader, time } from '../lib/ui.js';
+import { reasonsOf, stuckBadge } from './attention/causes.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
 import { describeSpec } from './schedule-spec.js';
@@ -15,17 +16,19 @@ export function render(root, context) {
   const search = async (query, nextPageToken) => {
     const request = { namespace, query, nextPageToken, maximumPageSize: PAGE_SIZE };
     const page = await rpc('ListSchedules', request, { signal });
-    return { ...page, rows: page.schedules?.map(({ scheduleId, info }) => ({ id: scheduleId, ...info })) };
+    const row = (entry) => ({ id: entry.scheduleId, reasons: reasonsOf(entry), ...entry.info });
+    return { ...page, rows: page.schedules?.map(row) };
   };
   const lastRun = ({ actualTime, startWorkflowResult: run } = {}) =>
     run && h('a', { href: runHref(namespace, run.workflowId, run.runId) }, time(actualTime, { relative: true }));
+  const state = (row) => [row.paused ? badge('Paused', 'warning') : badge('Active', 'success'), stuckBadge(row.reasons)];
   const nextRun = (row) => (row.paused ? null : time(row.futureActionTimes?.[0], { relative: true }));
   replace(root, pageHeader({ title: 'Schedules' }), searchableList(context, {
     label: 'Schedules', section: 'schedules', idAttribute: 'ScheduleId', search, key: (row) => row.id,
     attributes: [['ScheduleId', 'Keyword'], ['TemporalSchedulePaused', 'Bool']],
     examples: [['Ids with a prefix', 'ScheduleId STARTS_WITH "report-"'], ['Paused', 'TemporalSchedulePaused = true']],
     columns: [
-      { title: 'State', cell: (row) => (row.paused ? badge('Paused', 'warning') : badge('Active', 'success')) },
+      { title: 'State', class: 'nowrap', cell: state },
       { title: 'Schedule ID', cell: (row) => idText(row.id, href('namespaces', namespace, 'schedules', row.id)) },
       { title: 'Workflow type', class: 'secondary optional', cell: (row) => idText(row.workflowType?.name) },
       { title: 'When', cell: (row) => truncate(describeSpec(row.spec).join('; '), 120) },

@@ -6,6 +6,8 @@ import { hoursAgo } from '../lib/filter.js';
 import { encodeInput } from '../lib/payloads.js';
 import { navigate, runHref } from '../lib/router.js';
 import { button, emptyState, formDialog, pageHeader } from '../lib/ui.js';
+import { withStuckMarks } from './attention/marks.js';
+import { withBatchActions } from './batch/selection.js';
 import { workflowTable } from './list/cells.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
@@ -24,11 +26,12 @@ export function render(root, context) {
   const start = button('Start workflow', {
     kind: 'primary', icon: 'plus', disabled: denied(namespace, 'write'), onclick: () => startWorkflow(context, shown),
   });
-  replace(root, pageHeader({ title: 'Workflows', actions: start }), searchableList(context, {
+  const list = withBatchActions(context, withStuckMarks(context, {
     ...workflowTable(namespace, 'workflows'),
     label: 'Workflows', section: 'workflows', idAttribute: 'WorkflowId', countMethod: 'CountWorkflowExecutions',
     examples: examples(), search, empty: firstRun,
   }));
+  replace(root, pageHeader({ title: 'Workflows', actions: start }), searchableList(context, list));
 }
 
 function examples() {
@@ -37,7 +40,8 @@ function examples() {
     ['Ids with a prefix', 'WorkflowId STARTS_WITH "order-"'],
     ['Failed in the last hour', `ExecutionStatus IN ("Failed", "TimedOut") AND CloseTime > ${hoursAgo(1)}`],
     ['Running for over a day', `ExecutionStatus = "Running" AND StartTime < ${hoursAgo(24)}`],
-    ['Failing workflow tasks', 'TemporalReportedProblems IS NOT NULL AND ExecutionStatus = "Running"'],
+    ['Stuck on a failure', 'BristleconeStuck IS NOT NULL'],
+    ['With an activity waiting on a queue', 'BristleconeWaitingFor = "Activity:payments"'],
     ['Without child workflows', 'ParentWorkflowId IS NULL'],
     ['Slowest first', 'ExecutionDuration > "1m" ORDER BY ExecutionDuration DESC'],
   ];

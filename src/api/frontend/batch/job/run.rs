@@ -128,8 +128,8 @@ impl Run<'_> {
         loop {
             tokio::select! {
                 done = in_flight.next() => match done {
-                    Some((target, succeeded)) => {
-                        progress.done(&target, succeeded);
+                    Some((target, outcome)) => {
+                        progress.done(&target, outcome);
                         in_flight.extend(left.next().map(|it| self.process_target(it)));
                     }
                     None => return Ok(()),
@@ -139,15 +139,15 @@ impl Run<'_> {
         }
     }
 
-    /// Processes one execution, with retries. Returns the execution and whether the operation succeeded.
-    async fn process_target(&self, target: Target) -> (Target, bool) {
+    /// Processes one execution, with retries. Returns the execution, and the reason if the operation failed.
+    async fn process_target(&self, target: Target) -> (Target, Result<(), String>) {
         let mut attempt = 0;
         let reason = loop {
             self.rate_limiter.acquire().await;
             // A held cluster rejects the operation, which must not use up its retries.
             drop(self.frontend.metadata().watch().wait_for(|view| !view.is_held()).await);
             let rejection = match self.executor.operate(&target).await {
-                Ok(()) => return (target, true),
+                Ok(()) => return (target, Ok(())),
                 Err(OperationError::Permanent(reason)) => break reason,
                 Err(OperationError::Retryable(rejection)) if attempt == RETRIES_MAX => break rejection.message,
                 Err(OperationError::Retryable(rejection)) => rejection,
@@ -161,7 +161,7 @@ impl Run<'_> {
             }
         };
         tracing::info!(workflow_id = target.workflow_id, reason, "batch operation failed");
-        (target, false)
+        (target, Err(reason))
     }
 
     /// Awaits a search while sending heartbeats, because the search may take longer than the heartbeat timeout.
@@ -204,9 +204,9 @@ impl Run<'_> {
     }
 }
 
-/// Classifies a failed search. An invalid query is permanent, and anything else can be retried.
+/// Classifies a failed search. A query that is invalid, or needs a higher feature level, fails the job.
 fn search_failed(rejection: Rejection) -> AttemptOutcome {
-    if rejection.code == code::INVALID_ARGUMENT {
+    if matches!(rejection.code, code::INVALID_ARGUMENT | code::FAILED_PRECONDITION) {
         AttemptOutcome::Invalid(rejection.message)
     } else {
         AttemptOutcome::Failed(rejection)

@@ -16,9 +16,9 @@ const EARLIER_PAGES_MAX = 200;
  * Returns the table with its controls.
  * @param {{label: string, columns: Object[], key: Function, empty: () => Child, signal: AbortSignal,
  *   load: (token?: string) => Promise<{rows?: Object[], nextPageToken?: string}>, failed?: (error) => Child,
- *   isCostly?: boolean}} options a costly list refreshes only on request. See `table` and `live` for the others
+ *   isCostly?: boolean, controls?: Child}} options a costly list refreshes only on request. See `table` and `live`
  */
-export function pagedTable({ label, columns, key, empty, load, failed, isCostly = false, signal }) {
+export function pagedTable({ label, columns, key, empty, load, failed, isCostly = false, controls, signal }) {
   const token = new URLSearchParams(location.search).get('page') ?? undefined;
   const body = h('div', { class: 'list-body' });
   const pager = h('nav', { class: 'row push', 'aria-label': 'Pages' }, pageButtons(token));
@@ -39,7 +39,7 @@ export function pagedTable({ label, columns, key, empty, load, failed, isCostly 
       button('Refresh', { kind: 'quiet', small: true, icon: 'refresh', onclick: refresh }),
       !isCostly && h('label', { class: 'row hint' },
         h('input', { type: 'checkbox', checked: !isRefreshPaused(), onchange: toggle }), 'Auto-refresh'),
-      pager),
+      controls, pager),
     body);
 }
 

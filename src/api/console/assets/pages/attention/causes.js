@@ -1,0 +1,79 @@
+// What the values of the search attribute `BristleconeStuck` mean. src/machine/stuck.rs decides when each applies.
+
+import { h } from '../../lib/dom.js';
+import { truncate } from '../../lib/format.js';
+import { payloadValue } from '../../lib/payloads.js';
+import { icon } from '../../lib/ui.js';
+
+/** The search attribute. */
+export const STUCK = 'BristleconeStuck';
+
+/** Returns a user-chosen name as part of a sentence. */
+export const named = (text) => h('code', { title: text }, truncate(text, 80));
+
+// `mark` is the label in lists. `text` takes the reason's subject. `actions` are keys of `ACTIONS` in batch/actions.js.
+const CAUSES = new Map(Object.entries({
+  WorkflowTaskNondeterministic: {
+    section: 'tasks', mark: 'Task failing', actions: ['reset', 'terminate'],
+    text: (type) => ['The code of ', named(type), ' no longer matches the history of these runs.'],
+    remedy: 'Roll the change back or guard it with a patch. To keep it, reset the runs to before the step that changed.',
+  },
+  WorkflowTaskFailing: {
+    section: 'tasks', mark: 'Task failing', actions: ['reset', 'terminate'],
+    text: (type) => ['The workflow task of ', named(type), ' keeps failing.'],
+    remedy: 'Deploy a fix, and the runs continue by themselves. If a bad result is in their history, reset them.',
+  },
+  WorkflowTaskTimingOut: {
+    section: 'tasks', mark: 'Task failing', actions: ['reset', 'terminate'],
+    text: (type) => ['Workers take the workflow task of ', named(type), ', but do not finish it in time.'],
+    remedy: 'Look for workers that crash or are overloaded, and for workflow code that blocks.',
+  },
+  ActivityFailing: {
+    section: 'retries', mark: 'Retrying', actions: ['retry', 'terminate'],
+    text: (type) => ['Activity ', named(type), ' has failed three times or more, and is being retried.'],
+    remedy: 'Fix the cause. Then retry now, instead of waiting for the next attempt.',
+  },
+  ActivityPaused: {
+    section: 'retries', mark: 'Activity paused', actions: ['unpause'],
+    text: (type) => ['Activity ', named(type), ' was paused by an operator or a workflow rule.'],
+    remedy: 'It is not attempted again until it is unpaused.',
+  },
+  NexusOperationFailing: {
+    section: 'retries', mark: 'Retrying', actions: ['cancel', 'terminate'],
+    text: (endpoint) => ['Calls to Nexus endpoint ', named(endpoint), ' keep failing, and are being retried.'],
+    remedy: 'Check the endpoint’s target and its handler. The calls succeed by themselves once those work.',
+  },
+  ScheduleRunsFailing: {
+    mark: 'Runs failing', text: () => 'Three runs or more have failed or timed out since one completed.',
+  },
+  ScheduleSkipping: {
+    mark: 'Skipping', text: () => 'Three actions or more in a row were skipped, because an earlier run is still open.',
+  },
+  ScheduleStartsFailing: {
+    mark: 'Starts failing', text: (message) => `Three starts or more in a row were rejected: ${message}`,
+  },
+  SchedulePausedByFailure: {
+    mark: 'Run failed', text: () => 'A run failed, and the schedule’s policy paused it.',
+  },
+}));
+
+/** Returns the entry of a reason's cause, with the reason's `subject` and its `sentence`. */
+export function explain(reason) {
+  const [cause, ...rest] = reason.split(':');
+  const subject = rest.join(':');
+  // A newer node may know more causes.
+  const known = CAUSES.get(cause) ?? { section: 'retries', mark: 'Stuck', actions: [], text: () => named(reason) };
+  return { ...known, cause, subject, sentence: known.text(subject) };
+}
+
+/** Returns the explained reasons in the search attributes of a list's entry. */
+export function reasonsOf({ searchAttributes }) {
+  return (payloadValue(searchAttributes?.indexedFields?.[STUCK]) ?? []).map(explain);
+}
+
+/** Returns the badge that marks a row as stuck for these explained reasons, or `null` if there are none. */
+export function stuckBadge(reasons) {
+  if (reasons.length === 0) return null;
+  const title = reasons.map(({ sentence }) => h('span', null, sentence).textContent).join('\n');
+  return h('span', { class: 'badge stuck tone-danger', title }, icon('warning'), h('span', null, reasons[0].mark));
+}

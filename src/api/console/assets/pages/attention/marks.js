@@ -1,0 +1,48 @@
+// Marks the stuck runs in the list of workflows.
+
+import { rpc } from '../../lib/api.js';
+import { h, patch } from '../../lib/dom.js';
+import { quote } from '../../lib/format.js';
+import { reasonsOf, stuckBadge } from './causes.js';
+import { queuesWithoutWorker } from './no-worker.js';
+
+const NO_WORKER = { mark: 'No worker', sentence: 'A task of this run waits on a task queue that no worker is polling.' };
+
+/** Returns the options of `searchableList`, with a mark after the first column's content. */
+export function withStuckMarks({ params: { namespace }, signal }, list) {
+  let shown = [];
+  let waiting = new Set();
+  let isAsking = false;
+  const badge = (run) => stuckBadge([...reasonsOf(run), ...(waiting.has(run.execution.runId) ? [NO_WORKER] : [])]);
+  // A list's entries do not say that they lack a worker. That takes more calls, which must not delay or fail the list.
+  const ask = async () => {
+    if (isAsking) return;
+    isAsking = true;
+    waiting = await withoutWorker(namespace, shown, signal).catch(() => new Set());
+    isAsking = false;
+    if (signal.aborted) return;
+    for (const run of shown) {
+      const holder = document.querySelector(`[data-mark="${CSS.escape(run.execution.runId)}"]`);
+      if (holder) patch(holder, badge(run));
+    }
+  };
+  const search = async (...request) => {
+    const page = await list.search(...request);
+    shown = page.rows;
+    ask();
+    return page;
+  };
+  const [first, ...rest] = list.columns;
+  const cell = (run) => [first.cell(run), h('span', { 'data-mark': run.execution.runId }, badge(run))];
+  return { ...list, search, columns: [{ ...first, class: 'nowrap', cell }, ...rest] };
+}
+
+/** Returns the ids of those runs that wait for a queue without a worker. */
+async function withoutWorker(namespace, runs, signal) {
+  const open = runs.filter((run) => !run.closeTime).map((run) => quote(run.execution.runId));
+  const { groups = [] } = open.length > 0 ? await queuesWithoutWorker(namespace, signal) : {};
+  if (groups.length === 0) return new Set();
+  const query = `RunId IN (${open.join(', ')}) AND (${groups.map((group) => `(${group.query})`).join(' OR ')})`;
+  const { executions = [] } = await rpc('ListWorkflowExecutions', { namespace, query }, { signal });
+  return new Set(executions.map((run) => run.execution.runId));
+}

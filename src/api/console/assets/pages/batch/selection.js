@@ -1,0 +1,57 @@
+// Adds batch actions to the list of workflows: on the selected rows, or on everything that matches the filter.
+
+import { denied } from '../../lib/api.js';
+import { h, patch } from '../../lib/dom.js';
+import { narrow } from '../../lib/filter.js';
+import { formatCount, quote } from '../../lib/format.js';
+import { button } from '../../lib/ui.js';
+import { chooseAction } from './actions.js';
+
+/** Returns the options of `searchableList`, with a column of checkboxes and the controls that act on them. */
+export function withBatchActions(context, list) {
+  const { params: { namespace }, query: url } = context;
+  // By run id. A run stays selected if a refresh pushes it off the page.
+  const selected = new Map();
+  let shown = [];
+  const controls = h('div', { class: 'row' });
+  const id = (run) => run.execution.runId;
+  const isAllSelected = () => shown.length > 0 && shown.every((run) => selected.has(id(run)));
+  const act = () => {
+    const [query, status] = [url.get('query') ?? '', url.get('status')];
+    const matching = { query: status ? narrow(query, `ExecutionStatus = ${quote(status)}`) : query };
+    chooseAction(context, { kind: 'workflows', ...(selected.size > 0 ? { runs: [...selected.values()] } : matching) });
+  };
+  const update = () => {
+    const label = selected.size > 0 ? `Act on ${formatCount(selected.size)} selected…` : 'Act on all matching…';
+    patch(controls, button(label, { small: true, icon: 'batch', disabled: denied(namespace, 'write'), onclick: act }),
+      selected.size > 0 && button('Clear selection', { small: true, kind: 'quiet', onclick: () => select([...selected.values()], false) }));
+    for (const box of document.querySelectorAll('.select input')) {
+      box.checked = box.name ? selected.has(box.name) : isAllSelected();
+    }
+  };
+  const select = (runs, isOn) => {
+    runs.forEach((run) => (isOn ? selected.set(id(run), run) : selected.delete(id(run))));
+    update();
+  };
+  const checkbox = (label, runs, props) => h('input', {
+    ...props, type: 'checkbox', 'aria-label': label, onchange: (event) => select(runs(), event.currentTarget.checked),
+  });
+  const column = {
+    class: 'select',
+    // Each rendering of the table needs its own element.
+    get title() {
+      return checkbox('Select all on this page', () => shown, { checked: isAllSelected() });
+    },
+    cell: (run) =>
+      checkbox(`Select ${run.execution.workflowId}`, () => [run], { name: id(run), checked: selected.has(id(run)) }),
+  };
+  const search = async (...request) => {
+    const page = await list.search(...request);
+    shown = page.rows;
+    // A selected run may have closed.
+    select(shown.filter((run) => selected.has(id(run))), true);
+    return page;
+  };
+  update();
+  return { ...list, search, controls, columns: [column, ...list.columns] };
+}

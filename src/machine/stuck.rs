@@ -1,0 +1,133 @@
+//! Decides why a run or a schedule is stuck. The reasons are the values of the search attribute [`ATTRIBUTE`].
+//!
+//! # Contract
+//! A reason is a cause, followed for most causes by a colon and a subject, as in `ActivityFailing:Charge`. A run stores
+//! its reasons in its head, so that its visibility record can be derived without a look at its pending operations. A
+//! step examines only the operations that it changed, and writes nothing for a run that is not stuck.
+//!
+//! A run that waits for a worker has no reason here, because no step of the run notices that. Queries find it by its
+//! task rows.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use bristlecone_proto::record::{Activity, NexusOperation, ScheduleHead};
+use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
+use bristlecone_proto::temporal::api::enums::v1::ApplicationErrorCategory;
+use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
+
+use crate::entity::Run;
+use crate::payload;
+use crate::time::{SECOND, nanos};
+
+/// The `KeywordList` search attribute that holds the reasons. It exists only in visibility records.
+pub const ATTRIBUTE: &str = "BristleconeStuck";
+/// How a schedule's notes begin after its pause-on-failure policy has paused it.
+pub(crate) const PAUSED_BY_FAILURE: &str = "paused due to workflow";
+
+/// The number of consecutive failures from which something is stuck.
+const FAILURES_MIN: i32 = 3;
+/// An attempt that has sent heartbeats for this long has got past whatever ended the earlier ones.
+const RECOVERED_AFTER: i64 = 60 * SECOND;
+/// Maximum number of reasons of one run. Each is an index row.
+const REASONS_MAX: usize = 8;
+/// Failures of a workflow task that say nothing about the workflow's code or its workers.
+const HARMLESS_CAUSES: [&str; 4] = ["UnhandledCommand", "ResetWorkflow", "FailoverCloseCommand", "ForceCloseCommand"];
+
+/// Brings the run's stored reasons up to date at the end of a step. `old_status` is its status before the step.
+pub(crate) fn update(run: &mut Run, old_status: i32) {
+    let stored = &run.head.stuck;
+    // A run that got stuck before the cluster had this feature has no reasons yet.
+    let differs = |before: Option<String>, now: Option<String>| before != now || (now.is_some() && stored.is_empty());
+    let of_task = of_workflow_task(run);
+    let may_differ = run.head.status != old_status
+        || of_task.as_ref() != stored.first().filter(|first| is_of_workflow_task(first))
+        || run.activities.changes().any(|(_, old, new)| differs(old.and_then(of_activity), new.and_then(of_activity)))
+        || run.nexus_operations.changes().any(|(_, old, new)| differs(old.and_then(of_call), new.and_then(of_call)));
+    if may_differ {
+        run.head.stuck = of_run(run);
+    }
+}
+
+/// Returns the reasons why a run is stuck, with that of its workflow task first. A paused run has none, because an
+/// operator has already dealt with it. Neither has an internal workflow, which lists do not show.
+pub(crate) fn of_run(run: &Run) -> Vec<String> {
+    let attributes = run.fields.search_attributes.as_ref();
+    let is_internal = attributes.is_some_and(|all| all.indexed_fields.contains_key("TemporalNamespaceDivision"));
+    if !run.is_running() || run.is_paused() || is_internal {
+        return Vec::new();
+    }
+    let activities = run.activities.iter().filter_map(|(_, activity)| of_activity(activity));
+    let calls = run.nexus_operations.iter().filter_map(|(_, operation)| of_call(operation));
+    let others: BTreeSet<String> = activities.chain(calls).collect();
+    of_workflow_task(run).into_iter().chain(others).take(REASONS_MAX).collect()
+}
+
+/// Returns the reasons why a schedule is stuck. One that an operator has paused has none.
+pub(crate) fn of_schedule(head: &ScheduleHead) -> Vec<String> {
+    if let Some(state) = head.state.as_ref().filter(|state| state.paused) {
+        let by_failure = head.failed_runs > 0 && state.notes.starts_with(PAUSED_BY_FAILURE);
+        return by_failure.then(|| "SchedulePausedByFailure".into()).into_iter().collect();
+    }
+    let reasons = [
+        (head.rejected_starts >= FAILURES_MIN).then(|| format!("ScheduleStartsFailing:{}", head.last_rejection)),
+        (head.failed_runs >= FAILURES_MIN).then(|| "ScheduleRunsFailing".into()),
+        (head.skipped_actions >= FAILURES_MIN).then(|| "ScheduleSkipping".into()),
+    ];
+    reasons.into_iter().flatten().collect()
+}
+
+/// Adds [`ATTRIBUTE`] to the search attributes of a visibility record, unless there are no reasons.
+pub(crate) fn add_attribute(reasons: &[String], attributes: &mut SearchAttributes) {
+    if !reasons.is_empty() {
+        attributes.indexed_fields.insert(ATTRIBUTE.into(), keyword_list(reasons));
+    }
+}
+
+/// Encodes the value of a `KeywordList` search attribute.
+pub fn keyword_list(words: &[String]) -> Payload {
+    payload::keyword_list(&words.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+/// Takes the cause from the first attempt, because SDKs let the later attempts of a failing task time out.
+fn of_workflow_task(run: &Run) -> Option<String> {
+    if run.head.workflow_task_problems < FAILURES_MIN {
+        return None;
+    }
+    let cause = match run.head.last_problem.as_str() {
+        last if HARMLESS_CAUSES.iter().any(|cause| last.ends_with(cause)) => return None,
+        last if last.ends_with("NonDeterministicError") => "WorkflowTaskNondeterministic",
+        last if last.starts_with("category=WorkflowTaskTimedOut") => "WorkflowTaskTimingOut",
+        _ => "WorkflowTaskFailing",
+    };
+    Some(format!("{cause}:{}", run.started.workflow_type.as_ref().map_or("", |known| &known.name)))
+}
+
+fn is_of_workflow_task(reason: &str) -> bool {
+    reason.starts_with("WorkflowTask")
+}
+
+fn of_activity(activity: &Activity) -> Option<String> {
+    if activity.paused {
+        return Some(format!("ActivityPaused:{}", activity.activity_type));
+    }
+    let failure = activity.last_failure.as_ref().filter(|_| activity.attempt > FAILURES_MIN)?;
+    // An activity that polls by failing marks its failures as benign.
+    let is_benign = matches!(
+        &failure.failure_info,
+        Some(FailureInfo::ApplicationFailureInfo(info)) if info.category() == ApplicationErrorCategory::Benign
+    );
+    let heartbeats = activity.started_time.as_ref().zip(activity.last_heartbeat_time.as_ref());
+    let has_recovered = heartbeats.is_some_and(|(start, last)| nanos(last) - nanos(start) >= RECOVERED_AFTER);
+    (!is_benign && !has_recovered).then(|| format!("ActivityFailing:{}", activity.activity_type))
+}
+
+/// Returns the reason of a Nexus operation whose start or cancellation is being retried.
+fn of_call(operation: &NexusOperation) -> Option<String> {
+    let cancel = operation.cancellation.as_ref().and_then(|cancellation| cancellation.call.as_ref());
+    let mut calls = operation.start.iter().chain(cancel);
+    let is_failing = calls.any(|call| call.due.is_some() && call.attempt >= FAILURES_MIN);
+    is_failing.then(|| format!("NexusOperationFailing:{}", operation.endpoint))
+}
