@@ -78,7 +78,8 @@ class Cluster:
             "admin-key-file": self.certs / "admin-key",
             "join-token-file": self.certs / "join-token",
             "archival-uri": f"file://{self.directory}/archive",
-            "set": "history.archivalProcessorArchiveDelay=100ms",
+            "set": "history.archivalProcessorArchiveDelay=100ms,"
+            "frontend.enableBatchOperationsForStandaloneActivities=true",
         }
 
     def environment(self, n):

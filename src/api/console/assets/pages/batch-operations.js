@@ -26,12 +26,14 @@ export function render(root, { params: { namespace, jobId }, signal }) {
     hasEnded = job.state !== RUNNING;
     return { ...job, ...details };
   };
-  live(body, { load, view: (job, refresh) => jobView(namespace, job, refresh), ms: 1000, paused: () => hasEnded, signal });
+  const view = (job, refresh) => jobView(namespace, job, refresh);
+  live(body, { load, view, ms: 1000, paused: () => hasEnded, signal });
 }
 
 /** Returns a job's first `failures`, and why it `ended` early. Both are only in the workflow that runs the job. */
 async function loadDetails(namespace, { jobId, state, failureOperationCount }, signal) {
-  const call = (method, request) => rpc(method, { namespace, execution: { workflowId: jobId }, ...request }, { signal });
+  const execution = { workflowId: jobId };
+  const call = (method, request) => rpc(method, { namespace, execution, ...request }, { signal });
   const isCompleted = state.endsWith('_COMPLETED');
   if (!failureOperationCount && (isCompleted || state === RUNNING)) return {};
   const filter = { historyEventFilterType: 'HISTORY_EVENT_FILTER_TYPE_CLOSE_EVENT' };
@@ -94,10 +96,12 @@ function jobView(namespace, job, refresh) {
 
 function failuresView(namespace, { failures, operationType }, failed) {
   const section = /_(TERMINATE|CANCEL|DELETE)_ACTIVITY$/.test(operationType) ? 'activities' : 'workflows';
-  const link = ({ BusinessId: id, RunId: runId }) => idText(id, href('namespaces', namespace, section, id, runId || undefined));
+  const link = ({ BusinessId: id, RunId: runId }) =>
+    idText(id, href('namespaces', namespace, section, id, runId || undefined));
   const subtitle = failed > failures.length && `The first ${failures.length}. The log of the node has all.`;
   return card({ title: 'Failures', subtitle, flush: true }, table({
-    label: 'Failures', rows: failures, columns: [{ title: 'ID', cell: link }, { title: 'Reason', cell: (row) => row.Reason }],
+    label: 'Failures', rows: failures,
+    columns: [{ title: 'ID', cell: link }, { title: 'Reason', cell: (row) => row.Reason }],
   }));
 }
 

@@ -21,7 +21,8 @@ export function render(root, context) {
   };
   const lastRun = ({ actualTime, startWorkflowResult: run } = {}) =>
     run && h('a', { href: runHref(namespace, run.workflowId, run.runId) }, time(actualTime, { relative: true }));
-  const state = (row) => [row.paused ? badge('Paused', 'warning') : badge('Active', 'success'), stuckBadge(row.reasons)];
+  const state = (row) =>
+    [row.paused ? badge('Paused', 'warning') : badge('Active', 'success'), stuckBadge(row.reasons)];
   const nextRun = (row) => (row.paused ? null : time(row.futureActionTimes?.[0], { relative: true }));
   replace(root, pageHeader({ title: 'Schedules' }), searchableList(context, {
     label: 'Schedules', section: 'schedules', idAttribute: 'ScheduleId', search, key: (row) => row.id,

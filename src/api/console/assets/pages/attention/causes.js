@@ -16,7 +16,7 @@ const CAUSES = new Map(Object.entries({
   WorkflowTaskNondeterministic: {
     section: 'tasks', mark: 'Task failing', actions: ['reset', 'terminate'],
     text: (type) => ['The code of ', named(type), ' no longer matches the history of these runs.'],
-    remedy: 'Roll the change back or guard it with a patch. To keep it, reset the runs to before the step that changed.',
+    remedy: 'Roll the change back, guard it with a patch, or reset the runs to before the step that changed.',
   },
   WorkflowTaskFailing: {
     section: 'tasks', mark: 'Task failing', actions: ['reset', 'terminate'],

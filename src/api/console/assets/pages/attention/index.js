@@ -63,8 +63,8 @@ async function load(namespace, signal) {
     optional('ListSchedules', { query: `${STUCK} IS NOT NULL`, maximumPageSize: SCHEDULES_MAX }),
     withoutWorker(), ...[WORKFLOWS, ACTIVITIES, OPERATIONS].map(marked),
   ]);
-  const groups = [...others.flat(), ...workers.groups].filter(({ count }) => count > 0).sort((a, b) => b.count - a.count);
-  return { groups, schedules, hasMoreQueues: workers.isPartial };
+  const groups = [...others.flat(), ...workers.groups].filter((group) => group.count > 0);
+  return { groups: groups.sort((a, b) => b.count - a.count), schedules, hasMoreQueues: workers.isPartial };
 }
 
 function view(context, { groups, schedules, hasMoreQueues }, examples) {
@@ -73,8 +73,9 @@ function view(context, { groups, schedules, hasMoreQueues }, examples) {
     const own = groups.filter((group) => group.section === id);
     const more = id === 'workers' && hasMoreQueues &&
       h('a', { href: page('task-queues') }, 'More task queues may lack a worker');
-    return (own.length > 0 || more) && card({ title, flush: true, actions: more },
-      h('ul', { class: 'groups' }, own.map((group, index) => groupView(context, group, index < EXAMPLES_MAX && examples))));
+    const items = own.map((group, index) => groupView(context, group, index < EXAMPLES_MAX && examples));
+    const list = h('ul', { class: 'groups' }, items);
+    return (own.length > 0 || more) && card({ title, flush: true, actions: more }, list);
   };
   const cards = [...SECTIONS.map(section), schedules.schedules && schedulesView(page, schedules)].filter(Boolean);
   return cards.length > 0 ? cards : emptyState('Nothing needs attention',
@@ -130,10 +131,10 @@ async function loadExample(namespace, { query, cause, subject, section }, signal
     const failed = history.events.map((event) => event.workflowTaskFailedEventAttributes).find(Boolean);
     return { ...execution, message: cause !== 'WorkflowTaskTimingOut' && failed?.failure?.message };
   }
-  const { pendingActivities = [], pendingNexusOperations = [] } = await call('DescribeWorkflowExecution', { execution });
+  const run = await call('DescribeWorkflowExecution', { execution });
   const failures = cause.startsWith('Activity')
-    ? pendingActivities.filter(({ activityType }) => activityType.name === subject).map((at) => at.lastFailure)
-    : pendingNexusOperations.filter(({ endpoint }) => endpoint === subject).map((at) => at.lastAttemptFailure);
+    ? run.pendingActivities.filter(({ activityType }) => activityType.name === subject).map((at) => at.lastFailure)
+    : run.pendingNexusOperations.filter(({ endpoint }) => endpoint === subject).map((at) => at.lastAttemptFailure);
   return { ...execution, message: failures.find(Boolean)?.message };
 }
 

@@ -6,7 +6,7 @@ import { quote } from '../../lib/format.js';
 import { reasonsOf, stuckBadge } from './causes.js';
 import { queuesWithoutWorker } from './no-worker.js';
 
-const NO_WORKER = { mark: 'No worker', sentence: 'A task of this run waits on a task queue that no worker is polling.' };
+const NO_WORKER = { mark: 'No worker', sentence: 'A task of this run is on a queue that no worker is polling.' };
 
 /** Returns the options of `searchableList`, with a mark after the first column's content. */
 export function withStuckMarks({ params: { namespace }, signal }, list) {
@@ -34,7 +34,7 @@ export function withStuckMarks({ params: { namespace }, signal }, list) {
   };
   const [first, ...rest] = list.columns;
   const cell = (run) => [first.cell(run), h('span', { 'data-mark': run.execution.runId }, badge(run))];
-  return { ...list, search, columns: [{ ...first, class: 'nowrap', cell }, ...rest] };
+  return { ...list, search, columns: [{ ...first, class: first.class ?? 'nowrap', cell }, ...rest] };
 }
 
 /** Returns the ids of those runs that wait for a queue without a worker. */

@@ -49,7 +49,8 @@ export const ACTIONS = {
       label: 'Move activities', usesTypes: true,
       text: 'Pending activities go to another task queue. Later ones use the queue that the workflow’s code names.',
       // Without a type, activities that are fine on other queues would move too.
-      fields: (target, types) => [typeField(target, types, true), { name: 'queue', label: 'To task queue', required: true }],
+      fields: (target, types) =>
+        [typeField(target, types, true), { name: 'queue', label: 'To task queue', required: true }],
       operation: ({ type, queue }) => ['updateActivityOptionsOperation',
         { type, activityOptions: { taskQueue: { name: queue } }, updateMask: 'taskQueue.name' }],
     },
@@ -131,8 +132,9 @@ export async function startAction({ params: { namespace }, signal }, target, nam
     count.check();
     const [field, operation] = await action.operation({ reason, ...values }, namespace);
     const jobId = `${name}-${jobIds(values)}`;
+    const request = { namespace, jobId, reason, ...scope, [field]: { ...operation, identity: identity() } };
     try {
-      await rpc('StartBatchOperation', { namespace, jobId, reason, ...scope, [field]: { ...operation, identity: identity() } });
+      await rpc('StartBatchOperation', request);
     } catch (error) {
       // If only a response was lost, the job exists.
       await rpc('DescribeBatchOperation', { namespace, jobId }).catch(() => Promise.reject(error));
@@ -157,7 +159,7 @@ function scopeOf({ query, runs }, { closedToo, condition }) {
 }
 
 function scopeView({ visibilityQuery, executions }) {
-  if (visibilityQuery) return codeBlock(visibilityQuery, { caption: 'The filter, which is applied as the job proceeds' });
+  if (visibilityQuery) return codeBlock(visibilityQuery, { caption: 'The filter, applied as the job proceeds' });
   const ids = executions.slice(0, IDS_SHOWN).map(({ workflowId }) => truncate(workflowId, 60));
   if (executions.length > IDS_SHOWN) ids.push(`and ${executions.length - IDS_SHOWN} more`);
   return ids.length > 0 && h('pre', { class: 'command' }, ids.join('\n'));
@@ -196,7 +198,8 @@ async function activityTypes(namespace, { activityQueue }, { visibilityQuery: qu
   try {
     const listed = query && await rpc('ListWorkflowExecutions', { namespace, query, pageSize: SAMPLED_RUNS }, options);
     const sample = executions?.slice(0, SAMPLED_RUNS) ?? listed.executions?.map((run) => run.execution) ?? [];
-    const runs = await Promise.all(sample.map((execution) => rpc('DescribeWorkflowExecution', { namespace, execution }, options)));
+    const describe = (execution) => rpc('DescribeWorkflowExecution', { namespace, execution }, options);
+    const runs = await Promise.all(sample.map(describe));
     const pending = runs.flatMap((run) => run.pendingActivities ?? [])
       .filter((activity) => !activityQueue || activity.activityOptions?.taskQueue?.name === activityQueue);
     return [...new Set(pending.map((activity) => activity.activityType.name))].sort();

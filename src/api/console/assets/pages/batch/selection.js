@@ -21,10 +21,11 @@ export function withBatchActions(context, list) {
     const matching = { query: status ? narrow(query, `ExecutionStatus = ${quote(status)}`) : query };
     chooseAction(context, { kind: 'workflows', ...(selected.size > 0 ? { runs: [...selected.values()] } : matching) });
   };
+  const clear = () => select([...selected.values()], false);
   const update = () => {
     const label = selected.size > 0 ? `Act on ${formatCount(selected.size)} selected…` : 'Act on all matching…';
     patch(controls, button(label, { small: true, icon: 'batch', disabled: denied(namespace, 'write'), onclick: act }),
-      selected.size > 0 && button('Clear selection', { small: true, kind: 'quiet', onclick: () => select([...selected.values()], false) }));
+      selected.size > 0 && button('Clear selection', { small: true, kind: 'quiet', onclick: clear }));
     for (const box of document.querySelectorAll('.select input')) {
       box.checked = box.name ? selected.has(box.name) : isAllSelected();
     }

@@ -1,0 +1,401 @@
+"""Finding stuck runs and failing schedules, and fixing them with batch actions."""
+
+import asyncio
+import base64
+import json
+import os
+import re
+import time
+from collections import Counter
+from datetime import timedelta
+
+import pytest
+from playwright.sync_api import expect
+from temporalio import activity, workflow
+from temporalio.api.command.v1 import Command
+from temporalio.api.enums.v1 import CommandType, WorkflowTaskFailedCause
+from temporalio.api.workflowservice import v1 as api
+from temporalio.client import Client
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
+
+from harness import RpcError, eventually, unique
+from pages import assert_fits, button, go_to, heading, link, refresh, region, rows, search, start_workflow, submit
+
+HOUR = timedelta(hours=1)
+RUNS = 10_000 if os.environ.get("BRISTLECONE_FULL") else 150
+# The namespaces in which `charge` fails.
+outages = set()
+
+
+@activity.defn
+async def charge(is_benign: bool):
+    if activity.info().workflow_namespace in outages:
+        delay = timedelta(milliseconds=1) if activity.info().attempt < 3 else HOUR
+        category = ApplicationErrorCategory.BENIGN if is_benign else ApplicationErrorCategory.UNSPECIFIED
+        raise ApplicationError("the gateway is down", next_retry_delay=delay, category=category)
+
+
+@activity.defn
+async def ship():
+    pass
+
+
+@workflow.defn
+class Order:
+    @workflow.run
+    async def run(self, step: str, queue: str | None = None):
+        options = {"start_to_close_timeout": timedelta(seconds=30), "task_queue": queue}
+        if step == "ship":
+            await workflow.execute_activity(ship, **options)
+        elif step in ("charge", "poll"):
+            await workflow.execute_activity(charge, step == "poll", **options)
+        elif step == "wait":
+            await workflow.wait_condition(lambda: False)
+
+
+def start_orders(client, namespace, prefix, count, *arguments, queue="orders"):
+    sdk = Client(**{**client.sdk.config(), "namespace": namespace})
+
+    async def start(numbers):
+        options = {"args": arguments, "task_queue": queue}
+        await asyncio.gather(*(sdk.start_workflow("Order", id=f"{prefix}-{n}", **options) for n in numbers))
+
+    for first in range(0, count, 50):
+        client.run(start(range(first, min(first + 50, count))))
+
+
+def start_worker(client, namespace, queue="orders"):
+    client.start_worker(queue, namespace, workflows=[Order], activities=[charge, ship])
+
+
+async def run_old_code(service, namespace, count):
+    """Gives each run a timer that `Order` does not start, and then fails its next task three times as a worker of the
+    new code would. An SDK would take two task timeouts to get that far."""
+    failures = Counter()
+    while sum(times >= 3 for times in failures.values()) < count:
+        poll = api.PollWorkflowTaskQueueRequest(namespace=namespace, task_queue={"name": "orders"})
+        task = await service.poll_workflow_task_queue(poll, retry=True)
+        common = {"namespace": namespace, "task_token": task.task_token}
+        if task.previous_started_event_id:
+            cause = WorkflowTaskFailedCause.WORKFLOW_TASK_FAILED_CAUSE_NON_DETERMINISTIC_ERROR
+            failure = {"message": "unexpected timer"}
+            failed = api.RespondWorkflowTaskFailedRequest(cause=cause, failure=failure, **common)
+            await service.respond_workflow_task_failed(failed, retry=True)
+            failures[task.workflow_execution.workflow_id] += 1
+        elif task.task_token:
+            timer = {"timer_id": "1", "start_to_fire_timeout": {"nanos": 1_000_000}}
+            command = Command(command_type=CommandType.COMMAND_TYPE_START_TIMER, start_timer_command_attributes=timer)
+            completed = api.RespondWorkflowTaskCompletedRequest(commands=[command], **common)
+            await service.respond_workflow_task_completed(completed, retry=True)
+
+
+def count(cluster, namespace, query):
+    return int(cluster.rpc("CountWorkflowExecutions", namespace=namespace, query=query).get("count", 0))
+
+
+def wait_for_count(cluster, namespace, query, expected):
+    def matches():
+        assert count(cluster, namespace, query) == expected
+        return True
+
+    eventually(matches, f"{expected} runs with {query}")
+
+
+def groups(cluster, namespace, condition=""):
+    query = f"{condition} GROUP BY BristleconeStuck"
+    counted = cluster.rpc("CountWorkflowExecutions", namespace=namespace, query=query)
+    name = lambda group: json.loads(base64.b64decode(group["groupValues"][0]["data"]))
+    return {name(group): int(group["count"]) for group in counted.get("groups", [])}
+
+
+def group(page, text):
+    return page.locator(".groups > li").filter(has_text=text)
+
+
+def confirm(page, action, affected, **fields):
+    """Checks the count in the open dialog, and submits it."""
+    dialog = page.get_by_role("dialog", name=action)
+    expect(dialog).to_contain_text(f"This affects {affected}.")
+    for label, value in (fields | {"Reason": "a test"}).items():
+        dialog.get_by_label(label).fill(value)
+    submit(page, action)
+
+
+def expect_job(page, succeeded, failed=0):
+    expect(region(page, "Summary")).to_contain_text("Completed")
+    expect(page.locator(".stats")).to_have_text(f"Total{succeeded + failed}Succeeded{succeeded}Failed{failed}")
+
+
+def choose(page, opener, action):
+    button(page, opener).click()
+    button(page.get_by_role("dialog"), action).click()
+
+
+def test_fifty_runs_stuck_for_three_reasons_are_found_and_fixed(cluster, client, page, screenshot):
+    namespace = cluster.create_namespace("shop")
+    outages.add(namespace)
+    start_orders(client, namespace, "changed", 20, "ship")
+    client.run(run_old_code(client.sdk.workflow_service, namespace, 20))
+    start_worker(client, namespace)
+    start_orders(client, namespace, "waiting", 10, "wait")
+    start_orders(client, namespace, "polling", 1, "poll")
+    start_orders(client, namespace, "done", RUNS - 61, "nothing")
+    start_orders(client, namespace, "declined", 18, "charge")
+    start_orders(client, namespace, "lost", 12, "ship", "shiping")
+    for done in range((RUNS - 61) % 500, RUNS - 60, 500):
+        eventually(lambda: count(cluster, namespace, "ExecutionStatus = 'Completed'") >= done, "the healthy runs")
+    wait_for_count(cluster, namespace, "BristleconeStuck IS NOT NULL", 38)
+    wait_for_count(cluster, namespace, "BristleconeWaitingFor = 'Activity:shiping'", 12)
+    polling = {"namespace": namespace, "execution": {"workflowId": "polling-0"}}
+    pending = lambda: cluster.rpc("DescribeWorkflowExecution", **polling).get("pendingActivities", [])
+    eventually(lambda: any(each["attempt"] > 3 for each in pending()), "three benign failures")
+    assert groups(cluster, namespace) == {"ActivityFailing:charge": 18, "WorkflowTaskNondeterministic:Order": 20}
+    assert groups(cluster, namespace, "WorkflowId = 'declined-3'") == {"ActivityFailing:charge": 1}
+
+    page.goto(f"/namespaces/{namespace}/workflows?status=Running")
+    expect(rows(page).filter(has_text="No worker")).to_have_count(12)
+    expect(rows(page).filter(has_text="Retrying")).to_have_count(18)
+    assert_fits(page)
+    screenshot("workflows-stuck")
+    go_to(page, "Needs attention")
+    expect(page.locator(".amount")).to_have_text(["20 workflows", "18 workflows", "12 workflows"])
+    expect(group(page, "no longer matches")).to_contain_text("unexpected timer")
+    expect(group(page, "Activity charge")).to_contain_text("the gateway is down")
+    screenshot("attention")
+    link(page, "20 workflows").click()
+    expect(rows(page).filter(has_text="Task failing")).to_have_count(20)
+    page.go_back()
+
+    button(group(page, "no longer matches"), "Reset").click()
+    page.get_by_label("Reset to").select_option("firstWorkflowTask")
+    expect(page.get_by_role("dialog")).to_contain_text("This affects")
+    screenshot("batch-reset")
+    confirm(page, "Reset", "20 workflows")
+    expect_job(page, 20)
+
+    outages.remove(namespace)
+    go_to(page, "Needs attention")
+    button(group(page, "Activity charge"), "Retry activities now").click()
+    confirm(page, "Retry activities now", "18 running workflows")
+    expect_job(page, 18)
+
+    go_to(page, "Needs attention")
+    button(group(page, "shiping"), "Move activities").click()
+    expect(page.get_by_label("Activity type")).to_have_value("ship")
+    screenshot("batch-move")
+    confirm(page, "Move activities", "12 running workflows", **{"To task queue": "orders"})
+    expect_job(page, 12)
+
+    wait_for_count(cluster, namespace, "ExecutionStatus = 'Completed'", RUNS - 11)
+    assert count(cluster, namespace, "ExecutionStatus = 'Running'") == 11
+    go_to(page, "Needs attention")
+    expect(page.get_by_text("Nothing needs attention")).to_be_visible()
+    screenshot("attention-empty")
+
+
+def test_batch_actions_apply_to_the_selected_rows_or_the_filter(cluster, page, reader_page, screenshot):
+    namespace = cluster.create_namespace("batch")
+    for n in range(4):
+        start_workflow(cluster, namespace, f"order-{n}")
+    start_workflow(cluster, namespace, "refund", "Refund")
+    listed = f"/namespaces/{namespace}/workflows"
+    page.goto(listed)
+    page.get_by_label("Select all on this page").check()
+    expect(button(page, "Act on 5 selected…")).to_be_visible()
+    button(page, "Clear selection").click()
+    for name in ("order-0", "order-1"):
+        page.get_by_label(f"Select {name}").check()
+    button(page, "Refresh").click()
+    screenshot("workflows-selected")
+    button(page, "Act on 2 selected…").click()
+    screenshot("batch-choose")
+    button(page.get_by_role("dialog"), "Terminate").click()
+    screenshot("batch-selected")
+    confirm(page, "Terminate", "2 running workflows")
+    expect_job(page, 2)
+    assert count(cluster, namespace, "ExecutionStatus = 'Terminated' AND WorkflowId < 'order-2'") == 2
+
+    # Closed runs leave nothing to terminate.
+    go_to(page, "Workflows")
+    page.get_by_label("Select order-0").check()
+    choose(page, "Act on 1 selected…", "Terminate")
+    page.get_by_label("Reason").fill("again")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("alert")).to_have_text("There is nothing to act on.")
+    page.keyboard.press("Escape")
+
+    # The status applies to both sides of an OR. Submitting again after a lost response starts no second job.
+    search(page, 'WorkflowType = "Order" OR WorkflowId = "none" ORDER BY WorkflowId -- a comment')
+    expect(rows(page)).to_have_count(4)
+    page.route("**/StartBatchOperation", lambda route: route.fetch() and route.abort(), times=1)
+    choose(page, "Act on all matching…", "Signal")
+    confirm(page, "Signal", "2 running workflows", **{"Signal name": "approve", "Input": '"yes"'})
+    expect_job(page, 2)
+    history = cluster.rpc("GetWorkflowExecutionHistory", namespace=namespace, execution={"workflowId": "order-2"})
+    assert json.dumps(history).count('"signalName": "approve"') == 1
+
+    page.goto(f"{listed}?status=Terminated")
+    choose(page, "Act on all matching…", "Delete")
+    confirm(page, "Delete", "2 workflows")
+    expect_job(page, 2)
+    go_to(page, "Workflows")
+    choose(page, "Act on all matching…", "Request cancellation")
+    confirm(page, "Request cancellation", "3 running workflows")
+    expect_job(page, 3)
+
+    reader_page.goto("/namespaces/default/workflows")
+    expect(button(reader_page, "Act on all matching…")).to_be_disabled()
+    go_to(reader_page, "Needs attention")
+    expect(reader_page.locator(".card").or_(reader_page.get_by_text("Nothing needs attention")).first).to_be_visible()
+
+
+def test_a_job_shows_its_failures_and_can_be_stopped(cluster, page, screenshot):
+    namespace = cluster.create_namespace("jobs")
+    for n in range(3):
+        start_workflow(cluster, namespace, f"order-{n}")
+
+    def open_job(name, query="WorkflowType = 'Order'", **request):
+        request |= {"resetOperation": {"options": {"buildId": "unknown"}}, "visibilityQuery": query}
+        cluster.create("StartBatchOperation", namespace=namespace, jobId=name, reason="a test", **request)
+        page.goto(f"/namespaces/{namespace}/batch-operations/{name}")
+
+    open_job("failing")
+    expect_job(page, 0, failed=3)
+    expect(rows(region(page, "Failures"))).to_have_text([re.compile("order-.*Can't find reset point")] * 3)
+    open_job("invalid", "Unknown = 1")
+    expect(page.get_by_text("The job failed: invalid query")).to_be_visible()
+    open_job("slow", maxOperationsPerSecond=0.001)
+    expect(rows(region(page, "Failures"))).to_have_count(1)
+    screenshot("batch-running")
+    button(page, "Stop").click()
+    page.get_by_label("Reason").fill("the wrong build")
+    submit(page, "Stop job")
+    expect(page.get_by_text("The job was stopped: the wrong build")).to_be_visible()
+    expect(rows(region(page, "Failures"))).to_have_count(1)
+
+
+def test_failing_schedules_are_listed_and_marked(cluster, page, screenshot):
+    namespace = cluster.create_namespace("timed")
+    start_workflow(cluster, namespace, "taken")
+
+    def create(name, policies=None, **action):
+        action = {"workflowId": name, "workflowType": {"name": "Report"}, "taskQueue": {"name": "reports"}} | action
+        # Its only times are the three that a backfill covers.
+        spec = {"interval": [{"interval": "3600s"}], "endTime": "2020-01-02T00:00:00Z"}
+        schedule = {"spec": spec, "action": {"startWorkflow": action}, "policies": policies or {}}
+        cluster.create("CreateSchedule", namespace=namespace, scheduleId=name, requestId=name, schedule=schedule)
+
+    def patch(name, **patch):
+        cluster.rpc("PatchSchedule", namespace=namespace, scheduleId=name, requestId=unique("r"), patch=patch)
+
+    def backfill(name, policy):
+        times = {"startTime": "2020-01-01T00:30:00Z", "endTime": "2020-01-01T03:30:00Z"}
+        patch(name, backfillRequest=[times | {"overlapPolicy": f"SCHEDULE_OVERLAP_POLICY_{policy}"}])
+
+    def stuck():
+        found = cluster.rpc("ListSchedules", namespace=namespace, query="BristleconeStuck IS NOT NULL")
+        return sorted(entry["scheduleId"] for entry in found.get("schedules", []))
+
+    create("healthy")
+    create("failing", workflowRunTimeout="0.1s")
+    backfill("failing", "ALLOW_ALL")
+    create("rejected", {"keepOriginalWorkflowId": True}, workflowId="taken")
+    backfill("rejected", "ALLOW_ALL")
+    create("cautious", {"pauseOnFailure": True}, workflowRunTimeout="0.1s")
+    patch("cautious", triggerImmediately={})
+    create("skipping")
+    patch("skipping", triggerImmediately={})
+    info = lambda: cluster.rpc("DescribeSchedule", namespace=namespace, scheduleId="skipping")["info"]
+    eventually(lambda: info().get("runningWorkflows"), "a run")
+    backfill("skipping", "SKIP")
+    eventually(lambda: stuck() == ["cautious", "failing", "rejected", "skipping"], "the failing schedules")
+
+    page.goto(f"/namespaces/{namespace}/attention")
+    causes = {"failing": "have failed", "rejected": "already running", "cautious": "paused it", "skipping": "skipped"}
+    for name, text in causes.items():
+        expect(rows(page).filter(has=link(page, name))).to_contain_text(text)
+    assert_fits(page)
+    screenshot("attention-schedules")
+    go_to(page, "Schedules")
+    expect(heading(page)).to_have_text("Schedules")
+    expect(rows(page)).to_have_count(5)
+    expect(page.locator(".stuck")).to_have_count(4)
+    screenshot("schedules-stuck")
+
+    patch("failing", pause="we know")
+    patch("cautious", unpause="fixed")
+    assert stuck() == ["rejected", "skipping"]
+
+
+def test_paused_and_standalone_activities_have_groups(cluster, client, page):
+    namespace = cluster.create_namespace("paused")
+    start_worker(client, namespace)
+    queue = 'it\'s: a "queue"'
+    start_orders(client, namespace, "order", 2, "ship", queue)
+    waiting = f"BristleconeWaitingFor = {json.dumps('Activity:' + queue)}"
+    wait_for_count(cluster, namespace, waiting, 2)
+    cluster.rpc("PauseActivity", namespace=namespace, execution={"workflowId": "order-0"}, type="ship")
+    standalone = {"activityType": {"name": "ship"}, "taskQueue": {"name": queue}, "startToCloseTimeout": "60s"}
+    cluster.create("StartActivityExecution", namespace=namespace, activityId="alone", requestId="1", **standalone)
+
+    for query, expected in {
+        waiting: 1,
+        f"NOT {waiting}": 1,
+        f"{waiting} OR BristleconeStuck = 'ActivityPaused:ship'": 2,
+        "BristleconeWaitingFor IS NOT NULL": 1,
+        "BristleconeWaitingFor IN ('Activity:it', 'WorkflowTask:orders', 'nonsense')": 0,
+    }.items():
+        assert count(cluster, namespace, query) == expected, query
+    with pytest.raises(RpcError, match="unable to sort"):
+        cluster.rpc("ListWorkflowExecutions", namespace=namespace, query="ORDER BY BristleconeWaitingFor")
+
+    page.goto(f"/namespaces/{namespace}/attention")
+    expect(page.locator(".amount")).to_have_text(["1 workflow", "1 workflow", "1 standalone activity"])
+    link(page, "1 standalone activity").click()
+    expect(rows(page)).to_contain_text(["alone"])
+    page.go_back()
+    button(group(page, "1 standalone activity"), "Terminate").click()
+    confirm(page, "Terminate", "1 running activity")
+    expect_job(page, 1)
+    go_to(page, "Needs attention")
+    button(page, "Unpause activities").click()
+    confirm(page, "Unpause activities", "1 running workflow")
+    expect_job(page, 1)
+    go_to(page, "Needs attention")
+    expect(page.locator(".amount")).to_have_text(["2 workflows"])
+    start_worker(client, namespace, queue)
+    wait_for_count(cluster, namespace, "ExecutionStatus = 'Completed'", 2)
+    refresh(page)
+    expect(page.get_by_text("Nothing needs attention")).to_be_visible()
+
+
+def test_a_version_without_workers_has_a_group_without_the_runs_of_other_versions(cluster, page):
+    namespace = cluster.create_namespace("versions")
+    start_workflow(cluster, namespace, "unpinned")
+    # The list of queues is replaced, because it takes 90 s to forget a worker.
+    load = {"backlogCount": "1", "oldestTaskTime": "2020-01-01T00:00:00Z"}
+    queue = {"name": "orders", "kind": "TASK_KIND_WORKFLOW", "state": "STATE_NO_WORKER", "total": load | {"pollers": 1}}
+    for versions, text in (
+        ({"shop:1": load, "": {"pollers": 1}}, "Nothing needs attention"),
+        ({"shop:1": {"pollers": 1}, "": load}, "No worker of the unversioned code"),
+    ):
+        listed = {"queues": [queue | {"versions": versions}]}
+        page.route("**/ListTaskQueues", lambda route, _, listed=listed: route.fulfill(json=listed))
+        page.goto(f"/namespaces/{namespace}/attention")
+        expect(page.get_by_text(text)).to_be_visible()
+
+
+@pytest.mark.full
+@pytest.mark.timeout(7200)
+def test_the_page_loads_in_a_second_among_a_million_runs(cluster, page):
+    namespace = cluster.create_namespace("large")
+    while count(cluster, namespace, "") < 1_000_000:
+        cluster.cli("bench", "noop", "--namespace", namespace, "--count", "20000", "--quiet")
+    for n in range(50):
+        start_workflow(cluster, namespace, f"lost-{n}", queue="nobody")
+    page.goto(f"/namespaces/{namespace}/schedules")
+    expect(heading(page)).to_have_text("Schedules")
+    began = time.monotonic()
+    go_to(page, "Needs attention")
+    link(group(page, "nobody"), "50 workflows").wait_for()
+    assert time.monotonic() - began < 1
