@@ -33,11 +33,15 @@ def test_a_task_queue_shows_why_its_tasks_wait(cluster, client, page, screenshot
     cluster.rpc("UpdateTaskQueueConfig", **queue, updateQueueRateLimit=rate)
     for n in range(3):
         start_workflow(cluster, namespace, f"export-{n}", "Export", "exports", priority={"fairnessKey": "acme"})
+    misspelled = {"activityType": {"name": "Send"}, "taskQueue": {"name": "emials"}, "startToCloseTimeout": "60s"}
+    cluster.create("StartActivityExecution", namespace=namespace, activityId="a", requestId="a", **misspelled)
     page.goto(f"/namespaces/{namespace}/task-queues")
-    expect(rows(page)).to_have_text([re.compile("exports.*No worker.*running workflows, limits")])
+    expect(rows(page)).to_have_text([re.compile("emialsActivityNo worker1"), re.compile("exportsWorkflowNo worker3")])
     screenshot("task-queues")
-    page.get_by_label("Task queue name").fill("exports")
+    page.get_by_label("Task queue name").fill("ex")
     page.keyboard.press("Enter")
+    expect(rows(page)).to_have_count(1)
+    link(page, "exports").click()
     expect(page.get_by_text("No worker is polling for workflow tasks")).to_be_visible()
     expect(region(page, "Tasks by type")).to_contain_text("50/s (API)")
 
@@ -48,6 +52,28 @@ def test_a_task_queue_shows_why_its_tasks_wait(cluster, client, page, screenshot
     screenshot("task-queue")
     link(page, "Running workflows").click()
     expect(rows(page)).to_have_count(3)
+
+
+def test_an_admin_changes_the_retention_of_outcomes(cluster, page, reader_page, screenshot):
+    reader_page.goto("/namespaces/default")
+    expect(button(reader_page, "Change retention")).to_be_disabled()
+
+    namespace = cluster.create_namespace("kept", data={"bristlecone.retention.canceled": "2d"})
+    page.goto(f"/namespaces/{namespace}")
+    card = region(page, "Retention and archival")
+    expect(card).to_contain_text("Canceled runs2d")
+    button(page, "Change retention").click()
+    for label, value in {"Default": "7d", "Completed": "36h", "Failed": "soon", "Canceled": ""}.items():
+        page.get_by_role("dialog").get_by_label(label).fill(value)
+    button(page, "Save").click()
+    expect(page.get_by_role("dialog")).to_contain_text("failed must be a duration")
+    screenshot("retention-dialog")
+    page.get_by_role("dialog").get_by_label("Failed").fill("90d")
+    submit(page, "Save")
+    expect(card).to_contain_text(re.compile("Default retention7d.*Completed runs36h.*Failed runs90d after they closeHist"))
+    screenshot("retention")
+    page.goto(f"/namespaces?name={namespace}")
+    expect(rows(page)).to_contain_text(["7dCompleted: 36hFailed: 90d"])
 
 
 def test_a_schedule_is_changed_only_with_the_role_and_after_a_confirmation(cluster, page, reader_page, screenshot):

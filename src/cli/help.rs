@@ -320,6 +320,14 @@ Exit codes:
   1  The command failed
   2  A queue's broker did not respond, or is waiting for a shard (describe and list)";
 
+pub(super) const RETENTION: &str = "\
+Examples:
+  # A week for closed runs, but a day for completed ones and 90 days for failed ones
+  bristlecone retention set -n shop --default 7d completed=1d failed=90d
+
+  bristlecone retention show -n shop
+  bristlecone retention unset -n shop completed";
+
 pub(super) const DOCTOR: &str = "\
 Examples:
   # Check every node, and write a file to attach to a bug report

@@ -30,6 +30,7 @@ mod logging;
 mod output;
 #[cfg(test)]
 mod reference;
+mod retention;
 mod rows;
 mod serve;
 mod shard;
@@ -104,9 +105,12 @@ enum Command {
     /// Manage API keys, and check credentials.
     #[command(subcommand, after_help = help::AUTH)]
     Auth(auth::Command),
-    /// Manage the concurrency limits of task queues.
+    /// List task queues, and manage their concurrency limits.
     #[command(subcommand)]
     TaskQueue(task_queue::Command),
+    /// Show and change how long a namespace keeps closed runs, by their outcome.
+    #[command(subcommand, after_help = help::RETENTION)]
+    Retention(retention::Command),
     /// Verify or rebuild the visibility index.
     #[command(subcommand, after_help = help::VISIBILITY)]
     Visibility(visibility::Command),
@@ -199,6 +203,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Doctor(args) => doctor::run(&args),
         Command::Auth(command) => auth::run(command),
         Command::TaskQueue(command) => task_queue::run(command),
+        Command::Retention(command) => retention::run(command),
         Command::Visibility(command) => visibility::run(command),
         Command::Archive(command) => archive::run(command),
         Command::Backup(command) => backup::run(command),

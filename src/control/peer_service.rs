@@ -163,6 +163,8 @@ fn tenant_of(request: &request::Kind) -> Option<(&str, Priority)> {
         request::Kind::NexusTaskResult(result) => Some((&result.token.as_ref()?.namespace_id, Priority::Completion)),
         request::Kind::List(list) => Some((&list.namespace_id, Priority::Normal)),
         request::Kind::ListRemains(list) => Some((&list.namespace_id, Priority::Normal)),
+        request::Kind::ListShardQueues(list) => Some((&list.selection.as_ref()?.namespace_id, Priority::Normal)),
+        request::Kind::ListNodeQueues(selection) => Some((&selection.namespace_id, Priority::Normal)),
         request::Kind::ListWorkers(list) => Some((&list.namespace_id, Priority::Normal)),
         _ => None,
     }
@@ -238,6 +240,8 @@ impl PeerService {
             request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
             request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
             request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,
+            request::Kind::ListShardQueues(list) => self.namespace_data.serve_queues(list).await,
+            request::Kind::ListNodeQueues(selection) => response::Kind::QueuePage(self.queues.list(selection)),
             request::Kind::Backup(call) => self.backup.serve(*call).await,
             request::Kind::Meta(call) => {
                 let leads = self.router.metadata().group().leadership().borrow().is_local;

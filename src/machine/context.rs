@@ -8,6 +8,7 @@ use bristlecone_proto::Feature;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::Head;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
+use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
 use bytes::Bytes;
 
@@ -127,10 +128,19 @@ pub struct Namespace {
     pub search_attributes: BTreeMap<String, i32>,
     /// Retention period of closed runs in nanoseconds, or 0 if unknown.
     pub retention: i64,
+    /// The periods that replace `retention` for the runs that closed with a status.
+    pub retention_by_outcome: BTreeMap<WorkflowExecutionStatus, i64>,
     /// The parts of closed runs that the namespace archives.
     pub archives: ArchiveParts,
     /// Workflow rules, in evaluation order.
     pub rules: Vec<Rule>,
+}
+
+impl Namespace {
+    /// Returns the retention period of the runs that closed with `status`, in nanoseconds, or 0 if unknown.
+    pub fn retention_of(&self, status: WorkflowExecutionStatus) -> i64 {
+        self.retention_by_outcome.get(&status).copied().unwrap_or(self.retention)
+    }
 }
 
 /// The parts of a closed run that are archived separately.

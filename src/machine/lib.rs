@@ -32,6 +32,7 @@ pub mod input;
 pub mod nexus;
 mod payload;
 pub mod reply;
+pub mod retention;
 pub mod schedule;
 pub mod time;
 pub mod validate;

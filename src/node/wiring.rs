@@ -180,7 +180,7 @@ fn clients(config: &NodeConfig, env: &Env, base: &Foundation, meta: Meta, read_f
         env.tasks.clone(),
     );
     let visibility = Arc::new(VisibilityClient::new(router.clone(), store.clone(), memory.clone()));
-    let namespace_data = Arc::new(NamespaceData::new(router.clone(), store.clone()));
+    let namespace_data = Arc::new(NamespaceData::new(router.clone(), store.clone(), queues.clone()));
     let workers = Arc::new(WorkerRegistry::new(router.clone(), queues.clone(), memory.workers.clone()));
     let archive_locations = Arc::new(ArchiveLocations::new(
         config.archival.clone(),

@@ -142,6 +142,12 @@ bugs! {
     BacklogTailForgotten,
     /// A retention sweep that finds a namespace in a slot does not look for further ones.
     SweepSkipsNamespaces,
+    /// A retention sweep applies a namespace's shortest retention to every outcome.
+    ShortestRetentionForAll,
+    /// A retention sweep applies a namespace's longest retention to every outcome.
+    LongestRetentionForAll,
+    /// A shard lists the task queues that it has in memory, even if it has not found all yet or has evicted some.
+    QueuesListedFromMemory,
     /// A new leader does not look for the outbound calls of earlier epochs.
     CallsForgotten,
     /// A callback request that timed out is recorded as delivered.

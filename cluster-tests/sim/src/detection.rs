@@ -26,7 +26,8 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::SnapshotCutShort | Bug::IngestOverOld => &["durability", "consistency", "lists", "liveness of rows"],
         Bug::OutgoingLeadersAlternate => &["moves"],
         Bug::ParentKeepsSlots => &["ownership"],
-        Bug::FanOutIncomplete => &["lists"],
+        Bug::FanOutIncomplete | Bug::QueuesListedFromMemory => &["lists"],
+        Bug::ShortestRetentionForAll | Bug::LongestRetentionForAll => &["retention"],
         Bug::FailedOfferClaimed | Bug::EarlyClaimsKept => &["early-offers"],
         Bug::SnapshotViewReopened => &["snapshots", "consistency"],
         Bug::RunOwnerUnchecked

@@ -1,14 +1,13 @@
 //! Resolves the namespace of a request, admits the call to it, and describes namespaces to clients.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bristlecone_base::config::Settings;
 use bristlecone_engine::metadata::{NamespaceEntry, SYSTEM_NAMESPACE};
-use bristlecone_machine::time::duration_nanos;
-use bristlecone_machine::{Limits, reply, validate};
-use bristlecone_proto::EntityKind;
+use bristlecone_machine::time::{duration, duration_nanos};
+use bristlecone_machine::{Limits, reply, retention, validate};
 use bristlecone_proto::entity::{EntityId, Rejection};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ReplicationState};
 use bristlecone_proto::temporal::api::namespace::v1::{
@@ -16,6 +15,7 @@ use bristlecone_proto::temporal::api::namespace::v1::{
 };
 use bristlecone_proto::temporal::api::replication::v1::{ClusterReplicationConfig, NamespaceReplicationConfig};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceResponse;
+use bristlecone_proto::{EntityKind, Feature, record};
 use prost_types::Duration;
 
 use super::{Frontend, Result, check, errors, search_attributes};
@@ -107,6 +107,23 @@ impl Frontend {
         Ok(entity_id(&namespace.record, &execution.workflow_id))
     }
 
+    /// Adds entries to a namespace's data. Those that set the retention of an outcome are validated, and an empty
+    /// value removes one.
+    pub(super) fn add_data(&self, namespace: &mut record::Namespace, data: BTreeMap<String, String>) -> Result<()> {
+        for (key, value) in data {
+            if key.starts_with(retention::KEY_PREFIX) {
+                if value.is_empty() && (namespace.data.remove(&key).is_some() || retention::outcome_of(&key).is_some())
+                {
+                    continue;
+                }
+                check_outcome_retention(&key, &value, &self.settings())?;
+                self.meta().require(Feature::RetentionByOutcome, "retention by outcome")?;
+            }
+            namespace.data.insert(key, value);
+        }
+        Ok(())
+    }
+
     /// Builds a namespace's description. Workers enable features based on it.
     pub(super) fn describe_namespace(&self, namespace: &record::Namespace) -> DescribeNamespaceResponse {
         DescribeNamespaceResponse {
@@ -158,6 +175,17 @@ pub fn check_retention(retention: Option<Duration>, settings: &Settings) -> Resu
     retention
         .filter(|retention| duration_nanos(Some(retention)) / 1_000_000 >= settings.frontend.retention_ms_min)
         .ok_or_else(|| reply::invalid_argument("A valid retention period is not set on request."))
+}
+
+fn check_outcome_retention(key: &str, value: &str, settings: &Settings) -> Result<()> {
+    if retention::outcome_of(key).is_none() {
+        let outcomes = retention::OUTCOMES.map(|(_, name)| name).join(", ");
+        return Err(reply::invalid_argument(format!("{key:.100} names no outcome; the outcomes are {outcomes}")));
+    }
+    check_retention(retention::period_of(value).map(duration), settings).map(drop).map_err(|_| {
+        let minimum = settings.frontend.retention_ms_min / 1_000;
+        reply::invalid_argument(format!("{key} must be a duration such as 36h or 90d, and at least {minimum}s"))
+    })
 }
 
 /// Rejects any cluster other than this one, because namespaces are not replicated. Both arguments may be empty.

@@ -140,6 +140,8 @@ admin_rpcs! {
         set_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, key_max];
     UnsetConcurrencyLimit(UnsetConcurrencyLimitRequest) -> UnsetConcurrencyLimitResponse: NamespaceAdmin,
         unset_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, keys, all];
+    ListTaskQueues(ListTaskQueuesRequest) -> ListTaskQueuesResponse: NamespaceRead,
+        list_task_queues(request, claims, deadline), audit [namespace];
     DescribeUsage(DescribeUsageRequest) -> DescribeUsageResponse: NamespaceRead,
         describe_usage(request), audit [namespace];
     DescribeConcurrencyLimit(DescribeConcurrencyLimitRequest) -> DescribeConcurrencyLimitResponse: NamespaceRead,

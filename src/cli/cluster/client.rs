@@ -63,12 +63,17 @@ impl Target {
     /// # Errors
     /// The connection settings are invalid, or no node is reachable. The message gives the reason for each address.
     pub(crate) async fn connect(&self, timeout: Duration) -> anyhow::Result<Admin> {
+        Ok(AdminServiceClient::new(self.channel(timeout).await?).max_decoding_message_size(RESPONSE_BYTES_MAX))
+    }
+
+    /// Like [`Target::connect`], for any service.
+    pub(crate) async fn channel(&self, timeout: Duration) -> anyhow::Result<ApiChannel> {
         let connection = self.resolve()?;
         let mut failures = Vec::new();
         for address in &connection.addresses {
             let channel = connection.connector.channel(address, Some(timeout))?;
             match connection.connector.check(address).await {
-                Ok(()) => return Ok(AdminServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)),
+                Ok(()) => return Ok(channel),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
         }
@@ -97,17 +102,17 @@ pub(crate) async fn call_with_retries<T>(
 }
 
 /// Like [`call_with_retries`], on an open connection.
-pub(crate) async fn retry<T>(
-    admin: &mut Admin,
-    call: impl AsyncFn(&mut Admin) -> Result<Response<T>, Status>,
+pub(crate) async fn retry<C, T>(
+    client: &mut C,
+    call: impl AsyncFn(&mut C) -> Result<Response<T>, Status>,
 ) -> Result<T, Status> {
-    let mut outcome = call(admin).await;
+    let mut outcome = call(client).await;
     for _ in 1..ATTEMPTS {
         if !outcome.as_ref().is_err_and(is_transient) {
             break;
         }
         tokio::time::sleep(RETRY_PAUSE).await;
-        outcome = call(admin).await;
+        outcome = call(client).await;
     }
     outcome.map(Response::into_inner)
 }

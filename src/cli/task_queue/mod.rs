@@ -1,5 +1,6 @@
-//! `bristlecone task-queue limit`: changes and shows the concurrency limits of task queues.
+//! `bristlecone task-queue`: lists task queues, and changes and shows their concurrency limits.
 
+mod list;
 mod view;
 
 use anyhow::Context;
@@ -14,6 +15,8 @@ use super::{Outcome, help};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// List the task queues that have a waiting task or were polled in the last five minutes.
+    List(list::Args),
     /// Limit how many activity attempts of a task queue run at the same time, across all workers.
     #[command(subcommand, after_help = help::TASK_QUEUE_LIMIT)]
     Limit(LimitCommand),
@@ -40,7 +43,7 @@ pub(super) struct Scope {
     #[arg(long, short, env = "TEMPORAL_NAMESPACE", value_name = "NAME")]
     namespace: Option<String>,
     #[command(flatten)]
-    target: Target,
+    pub(super) target: Target,
 }
 
 #[derive(Debug, clap::Args)]
@@ -102,13 +105,14 @@ pub(super) struct DescribeArgs {
     queue: QueueArgs,
 }
 
-pub(super) fn run(Command::Limit(command): Command) -> anyhow::Result<Outcome> {
+pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
         match command {
-            LimitCommand::Set(args) => set(args).await,
-            LimitCommand::Unset(args) => unset(args).await,
-            LimitCommand::Describe(args) => describe(args).await,
-            LimitCommand::List(scope) => list(scope).await,
+            Command::List(args) => list::run(args).await,
+            Command::Limit(LimitCommand::Set(args)) => set(args).await,
+            Command::Limit(LimitCommand::Unset(args)) => unset(args).await,
+            Command::Limit(LimitCommand::Describe(args)) => describe(args).await,
+            Command::Limit(LimitCommand::List(scope)) => list(scope).await,
         }
     })
 }
@@ -168,7 +172,7 @@ async fn list(scope: Scope) -> anyhow::Result<Outcome> {
 }
 
 impl Scope {
-    fn namespace(&self) -> anyhow::Result<String> {
+    pub(super) fn namespace(&self) -> anyhow::Result<String> {
         Ok(self.namespace.clone().or(self.target.profile_namespace()?).unwrap_or_else(|| "default".to_owned()))
     }
 }

@@ -17,6 +17,7 @@ mod describe;
 mod digest;
 mod hints;
 mod limits;
+mod list;
 mod memory;
 mod poll_queue;
 mod pool;
@@ -50,7 +51,8 @@ use super::limiter::Limiter;
 use super::metrics::{count_throttled, count_unpolled_tasks, is_private};
 use super::scaling::Meter;
 use crate::metadata::QueueConfigs;
-pub(super) use describe::LEVEL_DEFAULT;
+pub use describe::LEVEL_DEFAULT;
+use describe::UNPINNED;
 pub use digest::TaskIdentity;
 use hints::Withdrawal;
 use limits::Limiters;
@@ -179,7 +181,7 @@ struct Queue {
     weight: Option<usize>,
 }
 
-/// The key version and the priority that statistics are kept by.
+/// What statistics are kept by: the version that the tasks go to or [`UNPINNED`], and their priority.
 type LevelKey = (String, u32);
 
 #[derive(Debug)]
@@ -192,6 +194,8 @@ struct Throughput {
 struct Backlog {
     levels: BTreeMap<LevelKey, LevelBacklog>,
     reported_at: Instant,
+    /// Whether the shard reports as `Offer::is_backlog_by_target` describes.
+    is_by_target: bool,
     /// The slots that the shard had. Empty if it did not say.
     slots: Range<u32>,
 }
@@ -367,7 +371,7 @@ impl Brokers {
         if !queue.follow_splits(&offer) {
             return (Vec::new(), Vec::new());
         }
-        let has_all_polls = self.since.is_none_or(|since| now.duration_since(since) > REGISTRATION_TIME);
+        let has_all_polls = !self.is_reassigning(now);
         queue.used = now;
         queue.is_private |= offer.tasks.iter().any(|task| task.sticky);
         let added = queue.note_backlog(&offer, now);
@@ -411,7 +415,10 @@ impl Brokers {
         let queue = &mut *queue;
         // The worker receives the backlog hint only now. If the commit was slow, that is long after the match.
         queue.note_hint(task.sticky, backlog_count, now);
-        let (order, level) = (TaskOrder::of(&task), (task.key_version.clone(), task.priority));
+        let (order, level) = (TaskOrder::of(&task), (task.target_version.clone(), task.priority));
+        if let Some(backlog) = queue.backlogs.get_mut(&group_id) {
+            backlog.subtract(&task, &level, outcome);
+        }
         let waits = queue.claimed_polls.remove(&(poll.node_id, poll.poll_id));
         let reoffered = queue.claimed_tasks.remove(&order).flatten();
         let claims = claims + 1;
@@ -435,12 +442,6 @@ impl Brokers {
                 self.work.lock().undecided.push(Undecided { queue: key.clone(), order });
             }
             _ => {}
-        }
-        // Subtract the task from the backlog here, because a shard whose backlog is empty sends no further report.
-        if matches!(outcome, Outcome::Started | Outcome::Stale)
-            && let Some(backlog) = queue.backlogs.get_mut(&group_id).and_then(|report| report.levels.get_mut(&level))
-        {
-            backlog.count = backlog.count.saturating_sub(1);
         }
         match outcome {
             Outcome::Started => queue.throughput(level, now).dispatched.add(1, now),
@@ -560,32 +561,33 @@ impl Queue {
 
     /// Records the backlog that a shard reports with an offer, and counts and returns the number of added tasks.
     fn note_backlog(&mut self, offer: &Offer, now: Instant) -> u64 {
-        let unpinned = offer.backlog.iter().map(|(priority, backlog)| ((String::new(), *priority), *backlog));
-        let pinned = offer.version_backlogs.iter();
-        let pinned = pinned.map(|of| ((of.key_version.clone(), of.priority), of.backlog.unwrap_or_default()));
-        let levels: BTreeMap<LevelKey, LevelBacklog> = unpinned.chain(pinned).collect();
+        let unnamed = if offer.is_backlog_by_target { "" } else { UNPINNED };
+        let others = offer.backlog.iter().map(|(priority, backlog)| ((unnamed.to_owned(), *priority), *backlog));
+        let named = offer.version_backlogs.iter();
+        let named = named.map(|of| ((of.key_version.clone(), of.priority), of.backlog.unwrap_or_default()));
+        let levels: BTreeMap<LevelKey, LevelBacklog> = others.chain(named).collect();
         for (level, backlog) in &levels {
             self.throughput(level.clone(), now).added.add(backlog.added, now);
         }
         let added = levels.values().map(|backlog| u64::from(backlog.added)).sum();
-        let empty = Backlog { levels: BTreeMap::new(), reported_at: now, slots: 0..0 };
+        let empty = Backlog { levels: BTreeMap::new(), reported_at: now, is_by_target: false, slots: 0..0 };
         let backlog = self.backlogs.entry(offer.group_id).or_insert(empty);
         backlog.reported_at = now;
         backlog.slots = offer.first_slot..offer.end_slot;
         // A query is offered on its own, without a backlog report.
         if levels.is_empty() {
-            let key_version = offer.tasks.first().map(|task| task.key_version.clone()).unwrap_or_default();
-            self.throughput((key_version, 0), now).added.add(1, now);
+            let version = offer.tasks.first().map(|task| task.target_version.clone()).unwrap_or_default();
+            self.throughput((version, 0), now).added.add(1, now);
         } else {
-            backlog.levels = levels;
+            (backlog.levels, backlog.is_by_target) = (levels, offer.is_backlog_by_target);
         }
         added
     }
 
     /// Returns the meters of a level. Queries (priority 0) are counted under the default priority.
-    fn throughput(&mut self, (key_version, priority): LevelKey, now: Instant) -> &mut Throughput {
+    fn throughput(&mut self, (version, priority): LevelKey, now: Instant) -> &mut Throughput {
         self.throughput
-            .entry((key_version, if priority == 0 { LEVEL_DEFAULT } else { priority }))
+            .entry((version, if priority == 0 { LEVEL_DEFAULT } else { priority }))
             .or_insert_with(|| Box::new(Throughput { added: Meter::new(now), dispatched: Meter::new(now) }))
     }
 

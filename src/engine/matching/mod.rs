@@ -18,6 +18,7 @@ mod fair;
 mod give_back;
 mod limiter;
 mod limits;
+mod listing;
 mod local_shards;
 mod metrics;
 mod nexus;
@@ -35,7 +36,7 @@ use bristlecone_proto::Feature;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
     ClaimResult, Deliver, DescribeQueue, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription,
-    QueueKey, QueuesEvicted, Subscribe, deliver, notice,
+    QueueKey, QueuePage, QueueSelection, QueuesEvicted, Subscribe, deliver, notice,
 };
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Clock, Tasks, interval};
@@ -44,11 +45,12 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 pub use self::metrics::QueueSeries;
-pub use broker::{STICKY_IDLE_TIMEOUT, TaskIdentity};
+pub use broker::{LEVEL_DEFAULT, STICKY_IDLE_TIMEOUT, TaskIdentity};
 pub use give_back::Undo;
 #[cfg(test)]
 pub(crate) use limiter::Limiter;
 pub use limiter::{LimitedQueue, RUNNING_MAX, rank};
+pub use listing::{Listing, sum_of_loads};
 pub use local_shards::LocalShards;
 pub use nexus::{NexusTask, PendingNexusTask};
 pub use polls::{Delivered, Parked};
@@ -371,6 +373,25 @@ impl Queues {
             described.pollers.retain(|poller| poller.last_access_time.as_ref().is_some_and(|at| nanos(at) >= oldest));
         }
         described
+    }
+
+    /// Lists the pollers that this node has seen as a broker, and the Nexus tasks that wait on it.
+    pub fn list(&self, selection: QueueSelection) -> QueuePage {
+        let mut listing = Listing::new(selection);
+        self.inner.brokers.read().list_pollers(&mut listing, self.inner.clock.wall());
+        self.list_nexus_tasks(&mut listing);
+        listing.into_page()
+    }
+
+    /// Returns the members that broker queues, or `None` if they have just changed and may not know all polls yet.
+    pub fn settled_brokers(&self) -> Option<Vec<u64>> {
+        let brokers = self.inner.members.read().brokers.clone();
+        (!self.inner.brokers.read().is_reassigning(Instant::now())).then_some(brokers)
+    }
+
+    /// Returns the wall-clock time in Unix nanoseconds.
+    pub fn wall(&self) -> i64 {
+        self.inner.clock.wall()
     }
 
     /// Returns the node that brokers a queue.

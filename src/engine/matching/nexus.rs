@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bristlecone_machine::time::timestamp;
+use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::entity::NexusTaskToken;
 use bristlecone_proto::node::claim_result::Outcome as ClaimOutcome;
 use bristlecone_proto::node::nexus_task_result::Outcome;
@@ -23,8 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Queues;
-use super::broker::LEVEL_DEFAULT;
+use super::{LEVEL_DEFAULT, Listing, Queues};
 use crate::nexus::header;
 
 /// Stands in for a shard's group id in offers and claims. No Raft group has this id.
@@ -115,6 +114,14 @@ impl Queues {
             return self.inner.shards.undelivered(undelivered);
         }
         self.change_nexus_task(undelivered.query_id, |waiting| waiting.claimed_by = None);
+    }
+
+    /// Adds the unclaimed tasks on this node.
+    pub(super) fn list_nexus_tasks(&self, listing: &mut Listing) {
+        for waiting in self.inner.nexus.waiting.lock().values().filter(|waiting| waiting.claimed_by.is_none()) {
+            let OfferedTask { target_version, scheduled_time, .. } = &waiting.offered;
+            listing.add_tasks(&waiting.queue, target_version, 1, scheduled_time.as_ref().map_or(0, nanos));
+        }
     }
 
     /// Offers all tasks on this node again, because the brokers may have changed or lost them.

@@ -407,6 +407,7 @@ impl NamespaceEntry {
             bad_binaries: record.bad_binaries.iter().map(reason_of).collect(),
             search_attributes: record.search_attributes.clone(),
             retention: duration_nanos(record.retention.as_ref()),
+            retention_by_outcome: machine::retention::of_data(&record.data),
             archives: machine::ArchiveParts {
                 history: record.history_archival_state() == ArchivalState::Enabled,
                 visibility: record.visibility_archival_state() == ArchivalState::Enabled,

@@ -8,7 +8,7 @@
 //! | [`WorkflowClient`] | Updates and resets, which also read history |
 //! | [`TaskDispatcher`] | Polls, task responses and query results |
 //! | [`VisibilityClient`] | Visibility queries and audits across all shards |
-//! | [`NamespaceData`] | Fences and scans for namespace deletion |
+//! | [`NamespaceData`] | Fences and scans for namespace deletion, and lists task queues |
 //! | [`WorkerRegistry`] | Worker heartbeats and shutdowns |
 //! | [`ShardSender`] | Outbox deliveries on behalf of shards |
 //!
@@ -28,6 +28,7 @@ mod requests;
 pub mod router;
 mod shard_sender;
 mod store;
+mod task_queues;
 mod visibility;
 mod workers;
 mod workflows;

@@ -9,12 +9,15 @@ use bristlecone_proto::entity::{EntityId, Fence, SlotRange};
 use bristlecone_proto::node::{ListRemains, Remains, remains, request, response};
 use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::errors::{unavailable, unexpected_response};
 use super::fan_out::{divide, fan_out, owned_slots};
+use super::task_queues::LISTS_MAX;
 use super::{LocalStore, Result, Router};
 use crate::loader;
+use crate::matching::Queues;
 use crate::metadata::slots;
 
 /// How long a fence waits for its shard. This is long enough for a failover.
@@ -24,14 +27,16 @@ const FENCE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Fences and inspects the data that a namespace has on all shards.
 #[derive(Debug)]
 pub struct NamespaceData {
-    router: Router,
-    store: LocalStore,
+    pub(super) router: Router,
+    pub(super) store: LocalStore,
+    pub(super) queues: Queues,
+    pub(super) queue_lists: Semaphore,
 }
 
 impl NamespaceData {
     /// Creates a client that reads the shards led by this node from `store`.
-    pub fn new(router: Router, store: LocalStore) -> Self {
-        Self { router, store }
+    pub fn new(router: Router, store: LocalStore, queues: Queues) -> Self {
+        Self { router, store, queues, queue_lists: Semaphore::new(LISTS_MAX) }
     }
 
     /// Fences every shard. After this returns, no shard will ever again use metadata from before this call; see

@@ -170,7 +170,11 @@ impl WorkflowClient {
             }
             // The reset point may be a workflow task that has only just started.
             let head = HistoryHead { execution: Some(execution.clone()), with_start: true, ..HistoryHead::default() };
-            let end = self.history.history_end(entity, head, None, deadline).await?;
+            let end = match self.history.history_end(entity, head, None, deadline).await {
+                // A later run may have had a shorter retention, or may have been deleted.
+                Err(rejection) if rejection.code == reply::code::NOT_FOUND && !runs.is_empty() => break,
+                end => end?,
+            };
             let mut batches = self.whole_history(entity, &end.run_id, end.next_event_id, deadline).await?;
             if !runs.is_empty() {
                 compute(|| keep_reapplied_batches(&mut batches));

@@ -512,6 +512,10 @@ impl Actor {
             self.refresh_permits();
         }
         self.count_permits(wanted.counts);
+        for (selection, respond) in wanted.lists {
+            // The caller may have stopped waiting.
+            drop(respond.send(self.backlog.list(selection, self.slots.clone())));
+        }
         if !planted!(OfferedOnce) {
             if !wanted.all && wanted.confirmation && self.ctx.meta.borrow().has_feature(Feature::BrokerScaling) {
                 self.backlog.send_digests();

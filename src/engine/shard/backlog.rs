@@ -15,11 +15,15 @@
 //! A queue with a concurrency limit offers all of its priorities at once, and gives keys with many tasks their own
 //! flows. Otherwise the tasks of a key that is at its limit would keep those of other keys from reaching the broker.
 //!
+//! Each offer also reports the queue's backlog, by the version that its tasks go to. The broker subtracts the tasks that
+//! it dispatches. If others vanish, for example with their workflow, the backlog is reported without any task.
+//!
 //! A *round* offers every queue again, or sends its digest. It is rate limited, so that a shard with many queues does
 //! not flood its broker connections. A round serves namespaces round-robin, and never delays new tasks.
 
 mod evict;
 mod level;
+mod list;
 mod read;
 mod recover;
 #[cfg(test)]
@@ -34,7 +38,7 @@ use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::time::{UnixNanos, timestamp};
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::entity::EntityId;
-use bristlecone_proto::node::{Offer, OfferedTask, QueueKey, VersionBacklog};
+use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, QueueKey, VersionBacklog};
 use bristlecone_proto::record;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::compute;
@@ -43,9 +47,10 @@ use level::Level;
 use tokio::time::Instant;
 
 use super::rows::task_kind;
-use crate::matching::{OFFERED_PER_QUEUE_MAX, TaskIdentity};
+use crate::matching::{LEVEL_DEFAULT, OFFERED_PER_QUEUE_MAX, TaskIdentity};
 use crate::metadata::MetaView;
 use crate::metadata::concurrency::ConcurrencyLimits;
+pub use list::{WaitingQueues, scan_queues};
 pub use read::Refill;
 use recover::Recovery;
 pub use recover::TaskPage;
@@ -107,6 +112,8 @@ struct Queue {
     awaits_reload: bool,
     /// Whether the next offer must carry a digest.
     needs_digest: bool,
+    /// The number of tasks that the broker believes to wait here.
+    reported: u64,
     /// The value of [`Backlog::uses`] when the queue was last used.
     used: u64,
     /// Its estimated size in bytes, unless it has changed since that was measured.
@@ -130,7 +137,7 @@ struct TaskPosition {
 
 impl Backlog {
     /// Records that a task row was written, or deleted if `task` is `None`.
-    pub fn on_row(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
+    pub fn on_row(&mut self, namespace_id: &str, workflow_id: &str, key: &TaskKey, task: Option<record::Task>) {
         let position = TaskPosition::of(key);
         if let Some((namespace_id, taken)) = self.taken.remove(&(Arc::clone(&position.run_id), position.event))
             && taken != *key
@@ -145,15 +152,15 @@ impl Backlog {
         let level = self.level_of(namespace_id, key);
         match task {
             Some(task) => level.put(position, task),
-            None => level.remove(&position),
+            None => level.remove(&position, workflow_id),
         }
     }
 
     /// Adds or removes a speculative workflow task. It has no row, so it is held even if the window is full.
-    pub fn on_speculative(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
+    pub fn on_speculative(&mut self, namespace_id: &str, workflow_id: &str, key: &TaskKey, task: Option<record::Task>) {
         match task {
             Some(task) => self.level_of(namespace_id, key).put_without_row(TaskPosition::of(key), task),
-            None => self.on_row(namespace_id, key, None),
+            None => self.on_row(namespace_id, workflow_id, key, None),
         }
     }
 
@@ -164,6 +171,13 @@ impl Backlog {
         let row = (self.is_recovering() || self.evicted.has_namespace(namespace_id)).then(row).flatten();
         if self.level_of(namespace_id, &key).take(&position, row) {
             self.taken.insert((position.run_id, position.event), (namespace_id.to_string(), key));
+        }
+    }
+
+    /// Records that a claim has started a task, which the broker subtracts from the backlog by itself.
+    pub fn on_dispatched(&mut self, key: &QueueKey) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.reported = queue.reported.saturating_sub(1);
         }
     }
 
@@ -319,6 +333,7 @@ impl Backlog {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             queue.is_changed = false;
             queue.levels.retain(|_, level| !level.is_empty());
+            offers.extend(queue.offer(&key, group_id, self.limits.of_queue(&key).is_some()));
             if queue.levels.is_empty() {
                 // Keep a reloaded queue even when it is empty, or each new task would trigger another reload.
                 if !queue.awaits_reload && (queue.is_partial || !self.evicted.may_contain(&key)) {
@@ -326,7 +341,6 @@ impl Backlog {
                 }
                 continue;
             }
-            offers.extend(queue.offer(&key, group_id, self.limits.of_queue(&key).is_some()));
             for (level_key, level) in &mut queue.levels {
                 let ramp_percentage = level.ramp_percentage();
                 refills.extend(level.begin_reading().map(|flows| Refill {
@@ -402,8 +416,8 @@ impl Backlog {
 }
 
 impl Queue {
-    /// Builds an offer with the tasks that fit the offer window. If none fit but the backlog has grown or a digest is
-    /// due, the offer carries no tasks.
+    /// Builds an offer with the tasks that fit the offer window. If none fit but the backlog has changed or a digest
+    /// is due, the offer carries no tasks.
     fn offer(&mut self, key: &QueueKey, group_id: u64, is_limited: bool) -> Option<Offer> {
         let mut tasks = Vec::new();
         for is_ramped in [false, true] {
@@ -426,20 +440,47 @@ impl Queue {
             }
         }
         let digest = if std::mem::take(&mut self.needs_digest) { self.digest() } else { Vec::new() };
-        if tasks.is_empty() && digest.is_empty() && !self.levels.values().any(|level| level.has_grown()) {
+        let has_grown = self.levels.values().any(|level| level.has_grown());
+        if tasks.is_empty() && digest.is_empty() && !has_grown && !self.has_shrunk() {
             return None;
         }
         let mut offer = Offer { queue: Some(key.clone()), group_id, tasks, digest, ..Offer::default() };
-        for (LevelKey { version, priority }, level) in &mut self.levels {
-            let (priority, backlog) = (u32::from(*priority), level.report());
+        self.report(&mut offer);
+        Some(offer)
+    }
+
+    /// Returns whether fewer tasks wait than the broker believes. Those that were evicted still wait.
+    fn has_shrunk(&self) -> bool {
+        let backlogs = self.levels.values().flat_map(|level| level.backlogs());
+        self.reported > 0 && !self.is_partial && backlogs.map(|(_, it)| it.count).sum::<u64>() < self.reported
+    }
+
+    /// Adds the backlog of each target version and priority to an offer.
+    fn report(&mut self, offer: &mut Offer) {
+        let mut sums: BTreeMap<(&str, u32), LevelBacklog> = BTreeMap::new();
+        for (level_key, level) in &self.levels {
+            for (version, backlog) in level.backlogs() {
+                let sum = sums.entry((version, level_key.priority.into())).or_default();
+                sum.count += backlog.count;
+                sum.added = sum.added.saturating_add(backlog.added);
+                sum.oldest = [sum.oldest, backlog.oldest].into_iter().filter(|at| *at != 0).min().unwrap_or(0);
+            }
+        }
+        if sums.is_empty() {
+            // A broker takes an offer without any backlog for that of a query.
+            sums.insert(("", LEVEL_DEFAULT), LevelBacklog::default());
+        }
+        self.reported = sums.values().map(|backlog| backlog.count).sum();
+        offer.is_backlog_by_target = true;
+        for ((version, priority), backlog) in sums {
             if version.is_empty() {
                 offer.backlog.insert(priority, backlog);
             } else {
-                let key_version = version.clone();
+                let key_version = version.to_owned();
                 offer.version_backlogs.push(VersionBacklog { key_version, priority, backlog: Some(backlog) });
             }
         }
-        Some(offer)
+        self.levels.values_mut().for_each(|level| level.reported());
     }
 
     /// Returns the fingerprints of the tasks on offer.

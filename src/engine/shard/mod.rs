@@ -66,7 +66,7 @@ use std::time::Duration;
 use bristlecone_machine::input::Properties;
 use bristlecone_proto::entity::{EntityId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, CountPermits, QueueKey, Undelivered};
+use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, CountPermits, QueueKey, QueueSelection, Undelivered};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_raft::Group;
@@ -78,6 +78,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 pub use self::metrics::announce_counters;
+pub use backlog::{WaitingQueues, scan_queues};
 pub use client::ClusterClient;
 pub use due_calls::{CallEpoch, Destination, DueCalls, OpenCircuits};
 pub use due_runs::{DueRuns, Floors};
@@ -318,6 +319,11 @@ impl Shard {
         let (respond, reply) = self.responder(&entity, weigh(&request), Priority::Waiter)?;
         self.send(entity, Body::Query { request: Box::new(request), respond }, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown))
+    }
+
+    /// Lists the queues that have waiting tasks in the actor's memory. Returns `None` if no actor responds in `wait`.
+    pub async fn waiting_queues(&self, selection: QueueSelection, wait: Duration) -> Option<WaitingQueues> {
+        tokio::time::timeout(wait, self.reoffer.request_list(selection)).await.ok()?.ok()
     }
 
     /// Submits a worker's response to a direct query task.

@@ -1,11 +1,13 @@
-//! Requests to a shard's actor to offer its tasks again, because a broker may have lost them.
+//! Requests to a shard's actor to offer its tasks again, because a broker may have lost them, or to list their queues.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bristlecone_proto::node::{CountPermits, QueueKey};
+use bristlecone_proto::node::{CountPermits, QueueKey, QueueSelection};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
+
+use super::WaitingQueues;
 
 /// Maximum number of individually requested queues. Beyond that, all queues are re-offered.
 const QUEUES_MAX: usize = 4_096;
@@ -30,6 +32,8 @@ pub struct Requested {
     pub queues: HashSet<QueueKey>,
     /// Count the running attempts of these limited queues, and then re-offer them.
     pub counts: Vec<CountPermits>,
+    /// List these queues. Each node limits the lists that it has in progress.
+    pub lists: Vec<(QueueSelection, oneshot::Sender<WaitingQueues>)>,
 }
 
 impl ReofferRequests {
@@ -70,6 +74,15 @@ impl ReofferRequests {
             requested.counts.push(request.clone());
         }
         self.notify.notify_one();
+    }
+
+    /// Requests a page of the queues that have waiting tasks. It arrives only while an actor runs.
+    pub fn request_list(&self, selection: QueueSelection) -> oneshot::Receiver<WaitingQueues> {
+        let ((respond, page), mut requested) = (oneshot::channel(), self.requested.lock());
+        requested.lists.retain(|(_, respond)| !respond.is_closed());
+        requested.lists.push((selection, respond));
+        self.notify.notify_one();
+        page
     }
 
     /// Waits until there may be new requests.

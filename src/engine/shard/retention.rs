@@ -6,6 +6,10 @@
 //! one in effect when the run closed. The close time of a run that skipped time is ahead of real time, so such runs
 //! have a second index row, with the real time. The sweep reads those rows too.
 //!
+//! If outcomes have different retentions, the sweep reads the index of each status instead of the one of all runs, so it
+//! never visits the runs that are kept for longer. Only the rows with real times have no status. There it has to pass
+//! over such runs, and then pauses for longer between sweeps.
+//!
 //! A sweep proceeds in pages, and reads the next only when the purges of the last have ended. It continues after the
 //! last run that it found, so runs that cannot be purged do not block the others. Pages are small and have pauses in
 //! between, which leaves most of the shard to requests. But for every run that the shard closes during a sweep, the
@@ -19,9 +23,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::config::DynamicConfig;
+use bristlecone_machine::retention::OUTCOMES;
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::{EntityId, Input, PurgeRun, input};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
+use bristlecone_query::{Value, index_value};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{Attribute, IndexValue, Key, Slot};
@@ -51,9 +59,9 @@ const EVENTS_PER_WEIGHT: usize = 16;
 const PAGE_RUNS_MAX: usize = 2_048;
 /// Purges that are owed for each closed run.
 const OWED_PER_CLOSE: usize = 2;
-/// Maximum number of (slot, namespace) pairs that one page visits.
+/// Maximum number of (slot, namespace) pairs, and of runs that must be kept, that one page visits.
 const PAGE_VISITS_MAX: usize = 2_048;
-/// A sweep leaves a namespace's slot after this many runs that wait for archival. Runs are archived oldest first, so
+/// A sweep leaves an index after this many runs that wait for archival. Runs are archived oldest first, so
 /// the later ones most likely wait too.
 const DUE_RUNS_MAX: usize = 16;
 /// The tag of the table of visibility records.
@@ -105,9 +113,18 @@ pub struct Sweeper {
 /// The settings of a namespace that a sweep needs.
 #[derive(Debug, Clone, Copy)]
 struct Policy {
-    /// In nanoseconds; 0 means unlimited.
-    retention: i64,
+    /// The retention of each outcome in nanoseconds; 0 means unlimited.
+    retentions: [(Status, i64); OUTCOMES.len()],
     archives: bool,
+}
+
+/// An index of a namespace's runs in one slot, by close time.
+struct Index {
+    range: KeyRange,
+    /// The shortest retention of its runs.
+    retention: i64,
+    /// Whether some of its runs have a longer one.
+    is_mixed: bool,
 }
 
 /// A page that is being read. It is full when both `weight_left` and `owed_left` are 0.
@@ -117,6 +134,7 @@ struct Page<'a> {
     now: UnixNanos,
     weight_left: usize,
     owed_left: usize,
+    visits: usize,
     expired: Vec<Expired>,
 }
 
@@ -180,7 +198,7 @@ impl Sweeper {
 
     /// Returns the runs to purge. The caller must call [`Sweeper::page_purged`] once those purges have ended.
     pub fn page_read(&mut self, swept: Swept, took: Duration) -> Vec<Expired> {
-        let is_full = swept.next.as_ref().is_some_and(|next| next.key.is_some());
+        let is_full = !swept.expired.is_empty() && swept.next.as_ref().is_some_and(|next| next.key.is_some());
         if is_full {
             self.owed = self.owed.saturating_sub(swept.expired.len());
         } else {
@@ -214,7 +232,35 @@ impl Sweeper {
 impl Policy {
     fn of(entry: &NamespaceEntry) -> Self {
         let archives = entry.for_machine.archives.any() && !planted!(PurgedBeforeArchived);
-        Self { retention: entry.for_machine.retention, archives }
+        let mut retentions = OUTCOMES.map(|(status, _)| (status, entry.for_machine.retention_of(status)));
+        let periods = retentions.map(|(_, period)| period).into_iter();
+        if planted!(ShortestRetentionForAll) || planted!(LongestRetentionForAll) {
+            let period = if planted!(ShortestRetentionForAll) { periods.min() } else { periods.max() };
+            retentions = retentions.map(|(status, _)| (status, period.unwrap_or(0)));
+        }
+        Self { retentions, archives }
+    }
+
+    /// Returns the indexes that have all expired runs. A sweep moves towards smaller keys, so the last comes first.
+    fn indexes(&self, at: &Position) -> Vec<Index> {
+        let limited = || self.retentions.into_iter().filter(|(_, retention)| *retention > 0);
+        let Some(shortest) = limited().map(|(_, retention)| retention).min() else { return Vec::new() };
+        let is_mixed = self.retentions.iter().any(|(_, retention)| *retention != shortest);
+        let index = |attribute, value, retention, is_mixed| Index {
+            range: keys::index_of(at.slot, &at.namespace_id, &attribute, &value),
+            retention,
+            is_mixed,
+        };
+        let mut indexes = vec![index(Attribute::RealCloseTime, IndexValue::Absent, shortest, is_mixed)];
+        if is_mixed {
+            indexes.extend(limited().map(|(status, retention)| {
+                index(Attribute::ExecutionStatus, index_value(Value::Status(status)), retention, false)
+            }));
+        } else {
+            indexes.push(index(Attribute::All, IndexValue::Absent, shortest, false));
+        }
+        indexes.sort_unstable_by(|a, b| b.range.start.cmp(&a.range.start));
+        indexes
     }
 }
 
@@ -222,7 +268,7 @@ impl<'a> Page<'a> {
     fn new(rows: &'a dyn Read, slots: &Range<Slot>, now: UnixNanos, owed: usize) -> Result<Self, Error> {
         let cursor = rows.cursor(&keys::slot_range(slots.start, slots.end))?;
         let owed_left = owed.min(PAGE_RUNS_MAX);
-        Ok(Self { rows, cursor, now, weight_left: PAGE_WEIGHT, owed_left, expired: Vec::new() })
+        Ok(Self { rows, cursor, now, weight_left: PAGE_WEIGHT, owed_left, visits: 0, expired: Vec::new() })
     }
 
     /// Finds expired runs from `after` on. `policy_of` takes a namespace id.
@@ -232,16 +278,15 @@ impl<'a> Page<'a> {
         policy_of: &dyn Fn(&str) -> Option<Policy>,
         mut after: Option<Position>,
     ) -> Result<Swept, Error> {
-        let mut visits = 0;
         for slot in after.as_ref().map_or(slots.start, |after| after.slot)..slots.end {
             let mut next = if after.is_some() { after.take() } else { self.next_namespace(slot, None)? };
             while let Some(mut at) = next {
-                visits += 1;
-                at.key = match policy_of(&at.namespace_id).filter(|policy| policy.retention > 0) {
-                    Some(policy) if visits <= PAGE_VISITS_MAX => self.read_namespace(&at, policy)?,
+                self.visits += 1;
+                at.key = match policy_of(&at.namespace_id) {
+                    Some(policy) if self.visits <= PAGE_VISITS_MAX => self.read_namespace(&at, policy)?,
                     _ => None,
                 };
-                if at.key.is_some() || visits > PAGE_VISITS_MAX {
+                if at.key.is_some() || self.visits > PAGE_VISITS_MAX {
                     return Ok(Swept { expired: self.expired, next: Some(at) });
                 }
                 next = self.next_namespace(slot, Some(&at.namespace_id))?;
@@ -268,32 +313,42 @@ impl<'a> Page<'a> {
 
     /// Adds the expired runs of one namespace in one slot. If they fill the page, returns the last index key.
     fn read_namespace(&mut self, at: &Position, policy: Policy) -> Result<Option<Bytes>, Error> {
-        let oldest_kept = self.now.saturating_sub(policy.retention);
-        let mut due_runs = 0;
-        // The sweep moves towards smaller keys, so the index with the larger keys comes first.
-        for attribute in [Attribute::RealCloseTime, Attribute::All] {
-            let mut range = keys::index_of(at.slot, &at.namespace_id, &attribute, &IndexValue::Absent);
+        for Index { mut range, retention, is_mixed } in policy.indexes(at) {
             match &at.key {
                 Some(key) if *key <= range.start => continue,
                 Some(key) if range.contains(key) => range.end = key.clone(),
                 _ => {}
             }
-            let limit = self.weight_left.max(self.owed_left) + DUE_RUNS_MAX;
+            let (oldest_kept, mut due_runs) = (self.now.saturating_sub(retention), 0);
+            let kept_max = if is_mixed { PAGE_VISITS_MAX } else { 0 };
+            let limit = self.weight_left.max(self.owed_left) + DUE_RUNS_MAX + kept_max;
             for (key, run_id) in closed_before(&mut *self.cursor, &range, oldest_kept, limit)? {
-                if policy.archives && loader::head(self.rows, at.slot, &run_id)?.is_some_and(|it| it.archive_due != 0) {
+                if is_mixed && !self.is_expired(at, &run_id, policy)? {
+                    self.visits += 1;
+                } else if policy.archives
+                    && loader::head(self.rows, at.slot, &run_id)?.is_some_and(|it| it.archive_due != 0)
+                {
                     due_runs += 1;
                 } else {
                     self.add(at, run_id)?;
                 }
-                if self.weight_left == 0 && self.owed_left == 0 {
+                if (self.weight_left == 0 && self.owed_left == 0) || self.visits > PAGE_VISITS_MAX {
                     return Ok(Some(key));
                 }
                 if due_runs == DUE_RUNS_MAX {
-                    return Ok(None);
+                    break;
                 }
             }
         }
         Ok(None)
+    }
+
+    /// Returns whether a run has outlived the retention of its outcome, in real time.
+    fn is_expired(&self, at: &Position, run_id: &str, policy: Policy) -> Result<bool, Error> {
+        let Some(run) = audit::record(self.rows, at.slot, &at.namespace_id, run_id)? else { return Ok(false) };
+        let Some(closed) = run.close_time.as_ref().map(nanos) else { return Ok(false) };
+        let age = self.now.saturating_sub(closed.saturating_sub(run.close_time_offset));
+        Ok(policy.retentions.iter().any(|(status, retention)| *status == run.status() && (1..age).contains(retention)))
     }
 
     fn add(&mut self, at: &Position, run_id: String) -> Result<(), Error> {
@@ -354,6 +409,10 @@ mod tests {
         (run_id, record)
     }
 
+    fn uniform(retention: i64, archives: bool) -> Policy {
+        Policy { retentions: OUTCOMES.map(|(status, _)| (status, retention)), archives }
+    }
+
     /// Reads one page of the slots 6 to 8, in which every namespace has `policy`.
     fn sweep(store: &ModelStore, policy: Policy, now: UnixNanos, after: Option<Position>, owed: usize) -> Swept {
         Page::new(store, &(6..9), now, owed).unwrap().read(6..9, &|_| Some(policy), after).unwrap()
@@ -368,7 +427,7 @@ mod tests {
         }
         store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
         let found = |retention, now| {
-            let expired = sweep(&store, Policy { retention, archives: false }, now, None, 0).expired;
+            let expired = sweep(&store, uniform(retention, false), now, None, 0).expired;
             expired.into_iter().map(|expired| expired.entity.encoded_id).collect::<Vec<_>>()
         };
         assert_eq!(found(300, 401), ["w4", "w1"]);
@@ -385,8 +444,36 @@ mod tests {
         let record = Visibility { close_time_offset: 9_000, ..record };
         crate::visibility::index::write(7, NAMESPACE, &run_id, None, Some(&record), &mut batch);
         store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
-        let found = |now| sweep(&store, Policy { retention: 300, archives: false }, now, None, 0).expired.len();
+        let found = |now| sweep(&store, uniform(300, false), now, None, 0).expired.len();
         assert_eq!([found(400), found(401)], [0, 1]);
+    }
+
+    #[test]
+    fn runs_that_are_kept_for_longer_cost_nothing_unless_they_skipped_time() {
+        const KEPT: usize = PAGE_VISITS_MAX + 100;
+        const EXPIRED: usize = PAGE_WEIGHT + 10;
+        let retentions = OUTCOMES.map(|(status, _)| (status, if status == Status::Failed { 1_000_000 } else { 1 }));
+        for (offset, pages_expected) in [(0, 2), (5_000_000, 3)] {
+            let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
+            let mut batch = BatchBuilder::default();
+            for number in 0..KEPT + EXPIRED {
+                let (run_id, record) = run(number, Some(number as i64 + offset));
+                let status =
+                    if number < KEPT { Status::Failed } else { [Status::Completed, Status::TimedOut][number % 2] };
+                let record = Visibility { status: status.into(), close_time_offset: offset, ..record };
+                crate::visibility::index::write(7, NAMESPACE, &run_id, None, Some(&record), &mut batch);
+            }
+            store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
+            let (mut found, mut after, mut pages) = (Vec::new(), None, 0);
+            while pages == 0 || after.is_some() {
+                let swept = sweep(&store, Policy { retentions, archives: false }, 10_000, after, 0);
+                found.extend(swept.expired.into_iter().map(|expired| expired.run_id));
+                (after, pages) = (swept.next, pages + 1);
+            }
+            found.sort();
+            assert_eq!(found, Vec::from_iter((KEPT..KEPT + EXPIRED).map(|number| run(number, None).0)));
+            assert_eq!(pages, pages_expected);
+        }
     }
 
     #[test]
@@ -402,7 +489,7 @@ mod tests {
         store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
         let (mut found, mut after) = (std::collections::BTreeSet::new(), None);
         for _ in 0..3 {
-            let swept = sweep(&store, Policy { retention: 1, archives: false }, 10_000, after, 0);
+            let swept = sweep(&store, uniform(1, false), 10_000, after, 0);
             found.extend(swept.expired.into_iter().map(|expired| expired.run_id));
             after = swept.next;
         }
@@ -423,7 +510,7 @@ mod tests {
             crate::visibility::index::write(slot, NAMESPACE, &run_id, None, Some(&record), &mut batch);
         }
         store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
-        let swept = sweep(&store, Policy { retention: 1, archives: true }, 10_000, None, 0);
+        let swept = sweep(&store, uniform(1, true), 10_000, None, 0);
         assert_eq!((swept.expired.len(), swept.next), (3, None));
     }
 
@@ -441,8 +528,7 @@ mod tests {
 
     #[test]
     fn a_page_visits_a_limited_number_of_namespaces_and_the_next_continues() {
-        let (store, policy) =
-            (store_with(PAGE_VISITS_MAX + 10, PAGE_VISITS_MAX + 10), Policy { retention: 1, archives: false });
+        let (store, policy) = (store_with(PAGE_VISITS_MAX + 10, PAGE_VISITS_MAX + 10), uniform(1, false));
         let first = sweep(&store, policy, 0, None, 0);
         assert!(first.expired.is_empty() && first.next.is_some());
         let second = sweep(&store, policy, 10_000, first.next, 0);
@@ -465,7 +551,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_sweep_pauses_on_a_quiet_shard_and_outpaces_a_busy_one() {
-        let (store, policy) = (store_with(4_000, 3), Policy { retention: 1, archives: false });
+        let (store, policy) = (store_with(4_000, 3), uniform(1, false));
         let mut sweeper = Sweeper::after_failover(Arc::new(DynamicConfig::fixed(Default::default())));
         let mut page = |closed| {
             let swept = sweep(&store, policy, 10_000, sweeper.after.clone(), sweeper.owed);

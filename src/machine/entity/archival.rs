@@ -23,7 +23,8 @@ pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {
         return draft.unchanged(reply::done());
     }
     // The retention may have been extended while the run was due. 0 means unlimited.
-    let is_expired = (1..=draft.run(run_id).head.expired_retention).contains(&draft.ctx().namespace.retention);
+    let head = &draft.run(run_id).head;
+    let is_expired = (1..=head.expired_retention).contains(&draft.ctx().namespace.retention_of(head.status()));
     if archived.may_purge && is_expired {
         draft.purge(run_id);
         return draft.finish(reply::done());

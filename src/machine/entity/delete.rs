@@ -45,7 +45,8 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
         draft.begin_quietly(&purge.run_id);
         archival::make_due(&mut draft, &purge.run_id);
         if is_checked_first {
-            draft.run_mut(&purge.run_id).head.expired_retention = draft.ctx().namespace.retention;
+            let retention = draft.ctx().namespace.retention_of(draft.run(&purge.run_id).head.status());
+            draft.run_mut(&purge.run_id).head.expired_retention = retention;
         }
     } else {
         return draft.unchanged(reply::done());

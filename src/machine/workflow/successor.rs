@@ -171,7 +171,7 @@ fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutio
 /// set to expire with its history.
 fn reset_points(draft: &Draft<'_>, run: &Run) -> Option<ResetPoints> {
     let now = draft.ctx().now.0;
-    let retention = draft.ctx().namespace.retention;
+    let retention = draft.ctx().namespace.retention_of(run.head.status());
     let mut points = run.head.auto_reset_points.clone()?;
     points.points.retain(|point| point.expire_time.as_ref().is_none_or(|at| nanos(at) >= now));
     if retention > 0 {

@@ -27,6 +27,7 @@ pub(crate) mod repair;
 pub(crate) mod replay;
 pub(crate) mod replicas;
 pub(crate) mod restore;
+pub(crate) mod retention;
 pub(crate) mod rows;
 pub(crate) mod schedules;
 pub(crate) mod shutdown;

@@ -162,7 +162,7 @@ pub(super) async fn set_retention(node: &SimNode, millis: u64) -> anyhow::Result
     changed.map(drop).map_err(|rejection| anyhow!(rejection.message))
 }
 
-fn record(node: &SimNode) -> anyhow::Result<record::Namespace> {
+pub(super) fn record(node: &SimNode) -> anyhow::Result<record::Namespace> {
     Ok(internals(node)?.meta.view().namespace(NAMESPACE).context("the namespace is unknown")?.record.clone())
 }
 

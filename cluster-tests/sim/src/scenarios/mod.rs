@@ -31,9 +31,11 @@ mod regions;
 mod remote_broker;
 mod repair;
 mod restore;
+mod retention;
 mod slow_commit;
 mod snapshots;
 mod splits;
+mod task_queues;
 mod time_skipping;
 mod upgrade;
 mod versions;
@@ -91,6 +93,10 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("long-queue-after-failover", Some(Bug::BacklogTailForgotten)),
     ("long-outbox-after-failover", Some(Bug::UnreadMessageOvertaken)),
     ("retention-in-shared-slot", Some(Bug::SweepSkipsNamespaces)),
+    ("retention-by-outcome", Some(Bug::ShortestRetentionForAll)),
+    ("retention-by-outcome", Some(Bug::LongestRetentionForAll)),
+    ("task-queue-list", None),
+    ("task-queue-list-with-evictions", Some(Bug::QueuesListedFromMemory)),
     ("version-rollout", Some(Bug::PinIgnored)),
     ("tasks-across-transfers", Some(Bug::SpeculativeTaskNotHandedOver)),
     ("tasks-across-epoch-restarts", Some(Bug::SoftStartsNotInherited)),
@@ -217,6 +223,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,
             "long-outbox-after-failover" => backlogs::long_outbox(&TestCluster::new(seed, 1).await?).await,
             "retention-in-shared-slot" => backlogs::shared_slot(&TestCluster::new(seed, 1).await?).await,
+            "retention-by-outcome" => retention::by_outcome(&TestCluster::new(seed, 1).await?).await,
+            "task-queue-list" => task_queues::list(seed, false).await,
+            "task-queue-list-with-evictions" => task_queues::list(seed, true).await,
             "archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 1).await?).await,
             "sharded-archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 3).await?).await,
             "archival-with-stale-retention" => archival::extended_retention(&TestCluster::new(seed, 1).await?).await,

@@ -44,7 +44,7 @@ fn expected(service: &str, method: &str) -> &'static str {
         (_, "GetClusterInfo" | "GetSearchAttributes" | "ListNamespaces") => CLUSTER_READERS,
         (_, "RegisterNamespace" | "UpdateNamespace" | "DeprecateNamespace" | "DeleteNamespace") => ADMINS,
         (_, "AddSearchAttributes" | "RemoveSearchAttributes") => ADMINS,
-        (_, "ListSearchAttributes") => READERS,
+        (_, "ListSearchAttributes" | "ListTaskQueues") => READERS,
         (_, "SetConcurrencyLimit" | "UnsetConcurrencyLimit") => ADMINS,
         (_, "DescribeConcurrencyLimit" | "ListConcurrencyLimits" | "DescribeUsage") => READERS,
         ("AdminService" | "OperatorService", _) => CLUSTER_ADMINS,

@@ -135,7 +135,7 @@ async fn queue_key(admin: &Admin, namespace: &str, name: String, caller: Option<
 }
 
 /// Resolves a namespace name. An API key that was granted for an earlier namespace of that name does not find it.
-async fn namespace_id(admin: &Admin, name: &str, caller: Option<&Claims>) -> Result<String> {
+pub(super) async fn namespace_id(admin: &Admin, name: &str, caller: Option<&Claims>) -> Result<String> {
     let granted = caller.and_then(|claims| claims.namespace_ids.get(name));
     let look_up = || {
         let id = admin.meta.view().namespace(name).filter(|entry| !entry.is_deleted())?.record.id.clone();

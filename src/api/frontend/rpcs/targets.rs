@@ -3,6 +3,7 @@
 //! The `target` column of the RPC table names one of these functions, which adds to the request's namespace field.
 
 use bristlecone_base::token::Tokens;
+use bristlecone_machine::retention;
 use bristlecone_proto::entity::{ActivityTaskToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -154,10 +155,15 @@ pub(super) fn updated_namespace<'a>(request: &'a UpdateNamespaceRequest, _: &Tok
         ("search_attribute_aliases", config.custom_search_attribute_aliases.is_empty()),
     ];
     let others: Vec<&str> = others.into_iter().filter(|(_, is_unset)| !is_unset).map(|(name, _)| name).collect();
+    let outcomes = info.data.iter().filter_map(|(key, value)| {
+        let outcome = retention::outcome_of(key).and(key.strip_prefix(retention::KEY_PREFIX))?;
+        Some(format!("{outcome}={value:.32}"))
+    });
     let named = |number, name: &str| if number == 0 { String::new() } else { name.to_owned() };
     let mut target = audited([
         ("state", named(info.state, info.state().as_str_name())),
         ("retention", config.workflow_execution_retention_ttl.map(|it| it.to_string()).unwrap_or_default()),
+        ("retention_by_outcome", outcomes.collect::<Vec<_>>().join(",")),
         ("history_archival", named(config.history_archival_state, config.history_archival_state().as_str_name())),
         (
             "visibility_archival",

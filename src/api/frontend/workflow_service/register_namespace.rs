@@ -36,11 +36,11 @@ pub async fn handle(
         state: NamespaceState::Registered.into(),
         description: request.description,
         owner_email: request.owner_email,
-        data: request.data,
         retention: Some(retention),
         created: Some(timestamp(frontend.wall())),
         ..record::Namespace::default()
     };
+    frontend.add_data(&mut namespace, request.data)?;
     frontend.set_archival(&mut namespace, archival, call.work_deadline()).await?;
     frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
     Ok(RegisterNamespaceResponse {})

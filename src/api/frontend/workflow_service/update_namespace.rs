@@ -22,7 +22,7 @@ pub async fn handle(
         if info.state() == State::Deleted {
             namespaces::check_deletable(&namespace.name, &frontend.settings())?;
         }
-        update_info(&mut namespace, info)?;
+        update_info(&mut namespace, info, &frontend)?;
     }
     if let Some(config) = request.config.clone() {
         update_config(&mut namespace, config, &frontend)?;
@@ -71,7 +71,7 @@ fn check_replication(namespace: &record::Namespace, request: &UpdateNamespaceReq
     Ok(())
 }
 
-fn update_info(namespace: &mut record::Namespace, info: UpdateNamespaceInfo) -> Result<()> {
+fn update_info(namespace: &mut record::Namespace, info: UpdateNamespaceInfo, frontend: &Frontend) -> Result<()> {
     let wanted = info.state();
     if !info.description.is_empty() {
         namespace.description = info.description;
@@ -79,7 +79,7 @@ fn update_info(namespace: &mut record::Namespace, info: UpdateNamespaceInfo) -> 
     if !info.owner_email.is_empty() {
         namespace.owner_email = info.owner_email;
     }
-    namespace.data.extend(info.data);
+    frontend.add_data(namespace, info.data)?;
     if wanted == State::Unspecified || wanted == namespace.state() {
         return Ok(());
     }

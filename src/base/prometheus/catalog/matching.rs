@@ -24,6 +24,7 @@ pub(super) const METRICS: &[Metric] = &[
         "task_queue_offers_missed",
         "Times that a broker found that it lacked a shard's tasks, and asked for them.",
     ),
+    counter("task_queue_list_scans", "Times that a shard read its stored tasks to list task queues."),
     counter("task_queue_evictions", "Idle task queues that were unloaded to make room."),
     counter("task_queue_polls_rejected", "Polls that were rejected because too many were waiting."),
     counter("task_queue_polls_withdrawn", "Polls that a broker returned to the node that holds them."),

@@ -1,26 +1,29 @@
 //! Describes a task queue: its pollers, its backlog, and its add and dispatch rates.
 //!
 //! # Contract
-//! A version's statistics are those of the tasks pinned to it, plus its percentage of the unpinned tasks. As in
-//! Temporal, a version's share of the backlog is rounded up, so that a version with any work never appears idle.
+//! A version's statistics are those of the tasks that go to it. During an upgrade, older shards report only which tasks
+//! are pinned. A version then gets its percentage of the others, rounded up so that one with work never appears idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_machine::versioning::RAMPING_KEY;
-use bristlecone_proto::node::{QueueDescription, QueueKey, VersionFilter};
+use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::node::{OfferedTask, QueueDescription, QueueKey, VersionFilter};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{PollerInfo, TaskQueueStats};
 use bristlecone_storage::runtime::UnixNanos;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Brokers, IDLE_RETENTION, Queue, RECENT_POLL_WINDOW, config_of};
+use super::{Backlog, Brokers, IDLE_RETENTION, LevelKey, Queue, RECENT_POLL_WINDOW, config_of};
 use crate::matching::scaling::Meter;
 
 /// The default priority. Its statistics are always reported, even without tasks.
 pub const LEVEL_DEFAULT: u32 = 3;
+/// Stands for the version of the tasks that are reported without their target. No version has this name.
+pub(super) const UNPINNED: &str = RAMPING_KEY;
 /// The rate, in tasks per second, that is reported when there is no limit.
 const RATE_MAX: f64 = 100_000.0;
 /// A node with more queues than this reports the backlogs only of those that have tasks.
@@ -65,6 +68,23 @@ impl Brokers {
             Some((key.clone(), count, age))
         };
         self.queues.iter().filter_map(backlog).collect()
+    }
+}
+
+impl Backlog {
+    /// Subtracts a claimed task of `level`, unless it still waits or its shard reports that it is gone.
+    pub(super) fn subtract(&mut self, task: &OfferedTask, level: &LevelKey, outcome: Outcome) {
+        let backlog = match (self.is_by_target, outcome) {
+            (true, Outcome::Started) => self.levels.get_mut(level),
+            (false, Outcome::Started | Outcome::Stale) => {
+                let version = if task.key_version.is_empty() { UNPINNED } else { &task.key_version };
+                self.levels.get_mut(&(version.to_owned(), task.priority))
+            }
+            _ => None,
+        };
+        if let Some(backlog) = backlog {
+            backlog.count = backlog.count.saturating_sub(1);
+        }
     }
 }
 
@@ -119,7 +139,9 @@ impl Queue {
         wall: UnixNanos,
     ) -> BTreeMap<i32, TaskQueueStats> {
         let selected = || self.throughput.iter().filter(|((version, _), _)| percentage(filter, version) > 0.0);
-        let levels: BTreeSet<u32> = selected().map(|((_, priority), _)| *priority).chain([LEVEL_DEFAULT]).collect();
+        let known = self.throughput.keys().chain(self.reported().map(|(level, _)| level));
+        let known = known.filter(|(version, _)| percentage(filter, version) > 0.0);
+        let levels: BTreeSet<u32> = known.map(|(_, priority)| *priority).chain([LEVEL_DEFAULT]).collect();
         let stats = levels.into_iter().map(|level| {
             let rate = |of: fn(&super::Throughput) -> &Meter| {
                 let own = selected().filter(|((_, priority), _)| *priority == level);
@@ -141,7 +163,7 @@ impl Queue {
     /// reported as empty, because a shard's latest report may be older than the dispatch of its last tasks.
     fn waiting(&self, filter: Option<&VersionFilter>, counts: impl Fn(u32) -> bool, wall: UnixNanos) -> TaskQueueStats {
         // The count and the age of each level, over all shards.
-        let mut levels: BTreeMap<&super::LevelKey, (u64, i64)> = BTreeMap::new();
+        let mut levels: BTreeMap<&LevelKey, (u64, i64)> = BTreeMap::new();
         for (level, backlog) in self.reported().filter(|((_, priority), _)| counts(*priority) && self.has_tasks()) {
             let (count, age) = levels.entry(level).or_default();
             (*count, *age) = (*count + backlog.count, wall.saturating_sub(backlog.oldest).max(*age));
@@ -163,11 +185,11 @@ impl Queue {
     }
 }
 
-/// Returns the percentage of the tasks with `key_version` that `filter` selects.
-fn percentage(filter: Option<&VersionFilter>, key_version: &str) -> f32 {
+/// Returns the percentage of the tasks of a level with `version` that `filter` selects.
+fn percentage(filter: Option<&VersionFilter>, version: &str) -> f32 {
     match filter {
-        Some(filter) if key_version.is_empty() || key_version == RAMPING_KEY => filter.unpinned_percentage,
-        Some(filter) if filter.version != key_version => 0.0,
+        Some(filter) if version == UNPINNED => filter.unpinned_percentage,
+        Some(filter) if filter.version != version => 0.0,
         _ => 100.0,
     }
 }

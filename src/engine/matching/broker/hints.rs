@@ -16,7 +16,7 @@ use std::time::Duration;
 use bristlecone_proto::node::{OfferedTask, Throttle};
 use tokio::time::Instant;
 
-use super::{Queue, Throughput, pool};
+use super::{Queue, Throughput, UNPINNED, pool};
 use crate::matching::limiter::Limiter;
 use crate::matching::scaling::{BACKLOG_AGE_MIN, Demand, Meter};
 
@@ -98,8 +98,7 @@ impl Queue {
     fn backlog_left(&self, version: &str) -> i64 {
         let Some(pool) = self.pools.get(version) else { return 0 };
         let held = pool.tasks.len() as u64;
-        // Shards do not report how their unpinned tasks are divided among several versions.
-        let own = self.reported().filter(|((of, _), _)| self.pools.len() == 1 || (!of.is_empty() && of == version));
+        let own = self.reported().filter(|((of, _), _)| of == version || (of == UNPINNED && self.pools.len() == 1));
         let reported: u64 = own.map(|(_, level)| level.count).sum();
         let claimed = self.claimed_tasks.len() as u64;
         let left = if held == 0 { 0 } else { held.max(reported.saturating_sub(claimed)) };

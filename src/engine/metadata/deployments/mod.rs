@@ -31,7 +31,7 @@ use draft::Draft;
 use super::MetaView;
 pub(super) use index::Deployments;
 pub use index::{DeploymentEntry, NamespaceDeployments, VersionEntry};
-pub use routing::{QueueRouting, is_in_ramp};
+pub use routing::{QueueRouting, is_in_ramp, ramp_threshold};
 
 /// Returns the token that makes a change conditional on the deployment's current routing and manager.
 pub fn conflict_token(deployment: &record::Deployment) -> Bytes {

@@ -99,7 +99,7 @@ fn latest<'a>(
 
 /// Returns the percentage, below 100, from which a ramp includes a workflow id. Temporal uses the same hash, so a
 /// workflow that moves between the two servers stays on its side of the ramp.
-fn ramp_threshold(workflow_id: &str) -> f64 {
+pub fn ramp_threshold(workflow_id: &str) -> f64 {
     100.0 * (f64::from(fingerprint(workflow_id.as_bytes())) / (f64::from(u32::MAX) + 1.0))
 }
 

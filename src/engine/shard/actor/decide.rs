@@ -337,7 +337,7 @@ impl Actor {
             self.pending.cancel_activities(&cached.entity, next);
         }
         for (key, task) in step.offers {
-            self.backlog.on_speculative(&id.namespace_id, &key, task);
+            self.backlog.on_speculative(&id.namespace_id, &id.encoded_id, &key, task);
         }
         let writes = !step.rows.is_empty();
         let mut outcome = self.track_rows(key, id, step.rows, written);
@@ -404,7 +404,7 @@ impl Actor {
                 self.outbox.charge(&self.ctx.memory, key, *sequence, send.as_deref());
             }
             match &row {
-                Row::Task { key, task } => self.backlog.on_row(&id.namespace_id, key, task.clone()),
+                Row::Task { key, task } => self.backlog.on_row(&id.namespace_id, &id.encoded_id, key, task.clone()),
                 Row::Permit { run_id, scheduled_event_id, permit } => {
                     self.permits.on_row(key, run_id, *scheduled_event_id, permit.clone());
                 }

@@ -82,7 +82,7 @@ impl Actor {
                 );
                 self.quotas.add(namespace_id, Default::default(), usage);
                 for task in &tasks {
-                    self.backlog.on_row(namespace_id, task, None);
+                    self.backlog.on_row(namespace_id, workflow, task, None);
                 }
                 for due in dues {
                     let namespace_id = namespace_id.to_owned();

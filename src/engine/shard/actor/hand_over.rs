@@ -48,7 +48,7 @@ impl Actor {
     pub(super) fn restore_soft_start(&mut self, key: &EntityKey) {
         let Some((task, cached)) = self.inherited_starts.remove(key).zip(self.entities.loaded(key)) else { return };
         for (task_key, task) in task.restore(&mut cached.entity) {
-            self.backlog.on_speculative(key.namespace_id(), &task_key, task);
+            self.backlog.on_speculative(key.namespace_id(), key.workflow_id(), &task_key, task);
         }
         self.deadlines.set_soft(key, machine::deadline(&cached.entity).soft);
     }

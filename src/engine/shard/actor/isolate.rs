@@ -146,7 +146,7 @@ impl Actor {
         // If they do not fit into this batch, each is deleted when it is claimed.
         if limits.append(key.slot(), &cached.entity, &rows, self.pending.rows()).is_ok() {
             for task in &tasks {
-                self.backlog.on_row(key.namespace_id(), task, None);
+                self.backlog.on_row(key.namespace_id(), key.workflow_id(), task, None);
             }
         }
     }

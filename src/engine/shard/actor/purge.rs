@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::Tenant;
+use bristlecone_base::prometheus;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::Clock;
 use tokio::sync::oneshot;
@@ -40,6 +41,9 @@ impl Actor {
     pub(super) fn purge(&mut self, swept: Swept, took: Duration) {
         let mut replies = Vec::new();
         for expired in self.sweeper.page_read(swept, took) {
+            prometheus::namespace(&expired.entity.namespace_id)
+                .counter("retention_runs_expired", &[], &[])
+                .increment(1);
             let ((sender, reply), budget) = (oneshot::channel(), Arc::clone(&self.ctx.memory));
             let charge = budget.requests.charge(Tenant::NONE, 0);
             self.admit(expired.into_purge(Responder::new(sender, charge, budget, None)));

@@ -10,6 +10,7 @@
 //! memory, or lies at or after the frontier of a flow that will read it.
 
 mod crowding;
+mod unread;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use bristlecone_machine::versioning::Route;
 use bristlecone_proto::node::LevelBacklog;
 use bristlecone_proto::record::Task;
 
+use self::unread::Unread;
 use super::TaskPosition;
 use crate::metadata::deployments::is_in_ramp;
 
@@ -55,11 +57,11 @@ pub(super) struct Level {
     held: HashMap<TaskPosition, Held>,
     /// Contains no empty flows.
     flows: BTreeMap<FlowId, Box<Flow>>,
-    /// Number of rows that are not held in memory. If such a row is overwritten, it is counted twice; the count is
-    /// corrected once all rows have been read.
-    unread: u64,
-    /// Number of tasks added since the last report.
-    added: u32,
+    /// The rows that are not held in memory. If such a row is overwritten, it is counted twice; the count is corrected
+    /// once all rows have been read.
+    unread: Unread,
+    /// Number of tasks added since the last report, outside the ramp and inside it.
+    added: (u32, u32),
     /// Whether stored rows were found since the last report. They raise the count, but are not new tasks.
     has_found: bool,
     /// The rows that have changed since the read in flight began, or `None` if no read is in flight. The read may
@@ -164,7 +166,7 @@ impl Level {
 
     /// Returns whether tasks were added or found since the last report.
     pub fn has_grown(&self) -> bool {
-        self.added > 0 || self.has_found
+        self.added != (0, 0) || self.has_found
     }
 
     /// Records that a row was written or overwritten.
@@ -173,7 +175,7 @@ impl Level {
         if self.release(&position).is_some() {
             self.hold(self.flow_of(&task), position, task);
         } else {
-            self.added = self.added.saturating_add(1);
+            self.count_added(&task);
             self.admit(position, task);
         }
     }
@@ -181,15 +183,21 @@ impl Level {
     /// Adds a speculative task.
     pub fn put_without_row(&mut self, position: TaskPosition, task: Task) {
         self.release(&position);
-        self.added = self.added.saturating_add(1);
+        self.count_added(&task);
         self.insert(position, Held { flow: self.flow_of(&task), task, has_row: false });
     }
 
+    fn count_added(&mut self, task: &Task) {
+        let is_ramped = is_in_ramp(&task.workflow_id, self.route.ramp_percentage);
+        let added = if is_ramped { &mut self.added.1 } else { &mut self.added.0 };
+        *added = added.saturating_add(1);
+    }
+
     /// Records that a row was deleted.
-    pub fn remove(&mut self, position: &TaskPosition) {
+    pub fn remove(&mut self, position: &TaskPosition, workflow_id: &str) {
         self.invalidate_read(position);
         if self.release(position).is_none() {
-            self.unread = self.unread.saturating_sub(1);
+            self.unread.remove(workflow_id);
         }
     }
 
@@ -229,8 +237,8 @@ impl Level {
             && let Some(flow) = self.flows.get_mut(&held.flow)
             && flow.offered.remove(&position)
         {
+            self.unread.add(&held.task.workflow_id);
             self.held.remove(&position);
-            self.unread += 1;
             flow.leave_unread(position);
         }
     }
@@ -268,18 +276,34 @@ impl Level {
         }
     }
 
-    /// Returns the backlog statistics and resets the count of added tasks. Taken tasks are not counted.
-    pub fn report(&mut self) -> LevelBacklog {
-        let held: usize = self.flows.values().map(|flow| flow.offered.len() + flow.waiting.len()).sum();
-        let firsts = self.flows.values().flat_map(|flow| [flow.offered.first(), flow.waiting.first(), flow.frontier()]);
-        let oldest = firsts
-            .flatten()
-            .map(|position| position.scheduled)
-            .filter(|at| *at != UnixNanos::MIN)
-            .min()
-            .unwrap_or_default();
-        self.has_found = false;
-        LevelBacklog { count: held as u64 + self.unread, oldest, added: std::mem::take(&mut self.added) }
+    /// Returns the backlog of each side of the ramp that has tasks or new ones, with the version that it goes to. Taken
+    /// tasks are not counted.
+    pub fn backlogs(&self) -> impl Iterator<Item = (&str, LevelBacklog)> {
+        let flows = |is_ramped| self.flows.iter().filter(move |(id, _)| id.is_ramped == is_ramped).map(|(_, it)| it);
+        let has_unread = |is_ramped| flows(is_ramped).any(|flow| flow.frontier().is_some());
+        let unread = match (has_unread(false), has_unread(true)) {
+            (false, false) => (0, 0),
+            (true, false) => (self.unread.total(), 0),
+            (false, true) => (0, self.unread.total()),
+            (true, true) => {
+                let ramped = self.unread.in_ramp(self.route.ramp_percentage);
+                (self.unread.total().saturating_sub(ramped), ramped)
+            }
+        };
+        let side = |is_ramped, unread: u64, added| {
+            let held: usize = flows(is_ramped).map(|flow| flow.offered.len() + flow.waiting.len()).sum();
+            let firsts = flows(is_ramped).flat_map(|it| [it.offered.first(), it.waiting.first(), it.frontier()]);
+            let oldest = firsts.flatten().map(|position| position.scheduled).filter(|at| *at != UnixNanos::MIN).min();
+            LevelBacklog { count: held as u64 + unread, oldest: oldest.unwrap_or_default(), added }
+        };
+        let current = (self.route.current.version.as_str(), side(false, unread.0, self.added.0));
+        let ramping = (self.route.ramping.version.as_str(), side(true, unread.1, self.added.1));
+        [current, ramping].into_iter().filter(|(_, backlog)| backlog.count > 0 || backlog.added > 0)
+    }
+
+    /// Records that the broker has been sent [`Level::backlogs`].
+    pub fn reported(&mut self) {
+        (self.added, self.has_found) = ((0, 0), false);
     }
 
     /// Starts a read once some flow with unread rows has drained to half of its share. Other flows are topped up too,
@@ -312,7 +336,7 @@ impl Level {
             }
             for (position, task) in found {
                 if !changed_while_reading.contains_key(&position) && !self.held.contains_key(&position) {
-                    self.unread = self.unread.saturating_sub(1);
+                    self.unread.remove(&task.workflow_id);
                     self.hold(id.clone(), position, task);
                 }
             }
@@ -320,12 +344,12 @@ impl Level {
         self.flows.retain(|_, flow| !flow.is_empty());
         for (position, task) in changed_while_reading {
             if let Some(task) = task {
-                self.unread = self.unread.saturating_sub(1);
+                self.unread.remove(&task.workflow_id);
                 self.admit_unless_held(position, task);
             }
         }
         if self.flows.values().all(|flow| flow.unread.is_none()) {
-            self.unread = 0;
+            self.unread = Unread::default();
         }
     }
 
@@ -345,7 +369,7 @@ impl Level {
         let Some(flow) = self.flows.get_mut(&id).filter(|flow| is_behind(flow) || flow.waiting.len() >= limit) else {
             return self.hold(id, position, task);
         };
-        self.unread += 1;
+        self.unread.add(&task.workflow_id);
         match &mut self.changed_while_reading {
             // Admit it when the read ends. Otherwise a flow with a steady stream of new tasks would never catch up.
             Some(changed_while_reading) if flow.reading.is_some() => {
@@ -362,9 +386,8 @@ impl Level {
             for position in flow.waiting.split_off(frontier) {
                 if self.held.get(&position).is_some_and(|held| !held.has_row) {
                     flow.waiting.insert(position);
-                } else {
-                    self.held.remove(&position);
-                    self.unread += 1;
+                } else if let Some(held) = self.held.remove(&position) {
+                    self.unread.add(&held.task.workflow_id);
                 }
             }
         }
@@ -380,8 +403,9 @@ impl Level {
                 excess.filter(|at| self.held.get(at).is_some_and(|it| it.has_row)).cloned().collect();
             for position in excess {
                 flow.waiting.remove(&position);
-                self.held.remove(&position);
-                self.unread += 1;
+                if let Some(held) = self.held.remove(&position) {
+                    self.unread.add(&held.task.workflow_id);
+                }
                 flow.leave_unread(position);
             }
         }
@@ -411,7 +435,7 @@ impl Level {
     /// Drops all tasks except taken and speculative ones; [`Level::reload`] finds them again. Must not be called while
     /// a read is in flight.
     pub fn evict(&mut self) {
-        self.unread = 0;
+        self.unread = Unread::default();
         for flow in self.flows.values_mut() {
             flow.unread = None;
             for positions in [&mut flow.offered, &mut flow.waiting] {
@@ -439,7 +463,7 @@ impl Level {
         let tasks: usize = self.held.values().map(|held| task_bytes(&held.task)).sum();
         let table = self.held.capacity().next_power_of_two() * size_of::<(TaskPosition, Held)>();
         let versions = self.route.current.version.len() + self.route.ramping.version.len();
-        LEVEL_BYTES + versions + self.flows.len() * FLOW_BYTES + table + tasks
+        LEVEL_BYTES + versions + self.flows.len() * FLOW_BYTES + table + tasks + self.unread.bytes()
     }
 
     fn shares(&self) -> Shares {
@@ -479,6 +503,11 @@ impl Level {
         if let Some(changed_while_reading) = &mut self.changed_while_reading {
             changed_while_reading.insert(position.clone(), None);
         }
+    }
+
+    /// Returns whether the level belongs to a sticky queue, as far as its tasks in memory show.
+    pub fn is_sticky(&self) -> bool {
+        self.held.values().next().is_some_and(|held| held.task.sticky)
     }
 
     /// Returns the number of tasks in memory.

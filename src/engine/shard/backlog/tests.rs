@@ -54,7 +54,7 @@ impl Shard {
 
     fn write_in(&mut self, namespace: &str, key: TaskKey, task: Option<record::Task>) {
         let (number, mut batch) = (key.scheduled_event_id, BatchBuilder::new());
-        self.backlog.on_row(namespace, &key, task.clone());
+        self.backlog.on_row(namespace, &number.to_string(), &key, task.clone());
         let entity = EntityId { namespace_id: namespace.into(), ..EntityId::default() };
         rows::write((number % i64::from(SLOTS)) as Slot, &entity, &Row::Task { key, task }, &mut batch);
         self.store.write(&[batch.finish().unwrap()]).unwrap();
@@ -196,6 +196,64 @@ fn a_version_without_workers_delays_no_other() {
 }
 
 #[test]
+fn each_version_reports_its_own_tasks_also_of_those_that_are_not_in_memory() {
+    let mut shard = Shard::new();
+    shard.backlog.reroute(&ramp(0.0));
+    let task = |number: i64| Some(record::Task { workflow_id: number.to_string(), ..record::Task::default() });
+    (0..MANY).for_each(|number| shard.write_in("n", key(3, number), task(number)));
+    let mut left = BTreeSet::from_iter(0..MANY);
+    for percentage in [10.0, 50.0, 0.5, 100.0] {
+        shard.backlog.reroute(&ramp(percentage));
+        shard.offers();
+        let is_ramped = |number: &i64| is_in_ramp(&number.to_string(), percentage);
+        for number in Vec::from_iter(left.iter().rev().copied().filter(is_ramped).take(50)) {
+            left.remove(&number);
+            shard.write(3, number, None);
+        }
+        let offer = shard.backlog.take_work(1);
+        let counts = offer.0[0].version_backlogs.iter().map(|it| it.backlog.unwrap().count as usize);
+        let ramped = left.iter().filter(|number| is_ramped(number)).count();
+        let expected = [left.len() - ramped, ramped].into_iter().filter(|count| *count > 0);
+        assert_eq!(Vec::from_iter(counts), Vec::from_iter(expected), "{percentage} %");
+        offer.1.into_iter().for_each(|refill| shard.backlog.refilled(refill));
+    }
+}
+
+#[test]
+fn only_tasks_that_vanish_without_a_dispatch_are_reported() {
+    let mut shard = Shard::new();
+    shard.fill(3, 0..3, "");
+    shard.offers();
+    for (number, is_dispatched, reported) in [(0, true, 3), (1, false, 1), (2, false, 0)] {
+        shard.write(3, number, None);
+        if is_dispatched {
+            shard.backlog.on_dispatched(&queue("n", "q"));
+        }
+        shard.offers();
+        assert_eq!(shard.reported[&3].count, reported);
+    }
+}
+
+#[test]
+fn a_scan_lists_every_shared_queue_and_counts_a_long_one_in_part() {
+    let mut shard = Shard::new();
+    shard.fill(3, 0..MANY, "");
+    for (number, name, sticky) in [(1, "a", false), (2, "b", true), (3, "r", false), (4, "r", false), (5, "s", false)] {
+        let task = record::Task { sticky, ..record::Task::default() };
+        shard.write_in("n", TaskKey { queue: name.into(), ..key(3, number) }, Some(task));
+    }
+    let selection =
+        bristlecone_proto::node::QueueSelection { namespace_id: "n".into(), limit: 3, ..Default::default() };
+    let held = shard.backlog.list(selection.clone(), 0..SLOTS).page;
+    for (known, count) in [(Default::default(), 256 * u64::from(SLOTS)), (held, MANY as u64)] {
+        let page = scan_queues(&shard.store, 0..SLOTS, &MetaView::default(), &selection, known).unwrap();
+        let listed = page.queues.iter().map(|it| (it.name.as_str(), it.versions[""].backlog_count, it.is_lower_bound));
+        assert_eq!(Vec::from_iter(listed), [("a", 1, false), ("q", count, true), ("r", 2, false)]);
+        assert!(page.has_more);
+    }
+}
+
+#[test]
 fn offers_urgent_tasks_despite_a_full_window() {
     let mut shard = Shard::new();
     shard.fill(3, 0..600, "");
@@ -262,7 +320,7 @@ fn counts_unoffered_tasks_by_priority() {
 fn a_speculative_task_is_not_forgotten_in_a_long_queue() {
     let mut shard = Shard::new();
     shard.fill(3, 0..MANY, "");
-    shard.backlog.on_speculative("n", &key(3, MANY), Some(record::Task::default()));
+    shard.backlog.on_speculative("n", "", &key(3, MANY), Some(record::Task::default()));
     assert!(shard.drain().contains(&MANY));
 }
 
@@ -418,7 +476,7 @@ async fn reoffers_are_rate_limited_and_fair_between_namespaces() {
     for (namespace, queues) in [("busy", 1_000), ("quiet", 3)] {
         for number in 0..queues {
             let key = TaskKey { queue: number.to_string(), ..key(3, number) };
-            backlog.on_row(namespace, &key, Some(record::Task::default()));
+            backlog.on_row(namespace, "", &key, Some(record::Task::default()));
         }
     }
     assert_eq!(backlog.take_work(1).0.len(), 1_003, "new tasks are offered immediately");
@@ -439,7 +497,12 @@ async fn reoffers_are_rate_limited_and_fair_between_namespaces() {
 async fn a_digest_replaces_the_offers_unless_they_are_sticky_or_a_full_round_is_due() {
     for (sticky, is_full, offered_again) in [(false, false, 0), (true, false, 1), (false, true, 1)] {
         let mut backlog = Backlog::default();
-        backlog.on_row("n", &key(2, 9), Some(record::Task { sticky, attempt: 4, stamp: 5, ..record::Task::default() }));
+        backlog.on_row(
+            "n",
+            "",
+            &key(2, 9),
+            Some(record::Task { sticky, attempt: 4, stamp: 5, ..record::Task::default() }),
+        );
         backlog.take_work(1);
         if is_full {
             backlog.reoffer();
@@ -456,7 +519,7 @@ async fn a_digest_replaces_the_offers_unless_they_are_sticky_or_a_full_round_is_
 async fn a_drained_backlog_is_idle_once_a_round_has_released_its_memory() {
     let mut backlog = Backlog::default();
     for task in [Some(record::Task::default()), None] {
-        backlog.on_row("n", &key(3, 1), task);
+        backlog.on_row("n", "", &key(3, 1), task);
         backlog.take_work(1);
         assert!(!backlog.is_idle());
     }
@@ -470,7 +533,7 @@ fn a_task_that_is_offered_early_is_not_offered_again_unless_its_claim_is_release
     let (mut backlog, meta) = (Backlog::default(), Arc::<MetaView>::default());
     backlog.reroute(&meta);
     for (number, is_released) in [(1, false), (2, true)] {
-        backlog.on_row("n", &key(3, number), Some(record::Task::default()));
+        backlog.on_row("n", "", &key(3, number), Some(record::Task::default()));
         assert_eq!(backlog.take_early_offers(1, &meta).pop().map(|offer| offer.tasks.len()), Some(1));
         if is_released {
             backlog.on_misrouted_claim("n", &key(3, number));
@@ -547,7 +610,7 @@ fn a_queue_that_never_fits_is_drained_by_its_claims() {
     for number in 0..1_500 {
         shard.write(1 + (number % 2) as u8, number, Some(&(number % 700).to_string()));
     }
-    shard.backlog.on_speculative("n", &key(3, 1_500), Some(record::Task::default()));
+    shard.backlog.on_speculative("n", "", &key(3, 1_500), Some(record::Task::default()));
     let mut claimed = BTreeSet::new();
     loop {
         let tasks = shard.offers();

@@ -65,6 +65,12 @@ pub fn tasks(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x20).range()
 }
 
+/// Returns the range of a namespace's tasks of one kind, starting at the first queue whose name is at least `queue`.
+pub fn tasks_from_queue(slot: Slot, namespace_id: &str, kind: u8, queue: &str) -> KeyRange {
+    let all = Prefix::new(slot, 0x20).with(&Id::new(namespace_id)).with(&kind);
+    all.clone().from(&all.with(&Text::from(queue)))
+}
+
 /// Returns the range of a queue's tasks that have `version` in their keys, in dispatch order, starting at the given
 /// priority and scheduled time.
 pub fn tasks_from(

@@ -2,10 +2,11 @@
 
 import { rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
-import { enumName, formatBytes, formatCount, formatDuration } from '../lib/format.js';
+import { enumName, formatBytes, formatCount } from '../lib/format.js';
 import { href } from '../lib/router.js';
 import { badge, card, idText, keyValues, live, pageHeader, table } from '../lib/ui.js';
 import { stateBadge } from './namespaces.js';
+import { isRetentionKey, retentionButton, retentionRows } from './retention.js';
 
 const REFRESH_MS = 10_000;
 
@@ -24,8 +25,8 @@ export function render(root, { params: { namespace }, signal }) {
   live(body, { load, view, ms: REFRESH_MS, signal });
 }
 
-function view([{ namespaceInfo: info, config = {} }, attributes, usage]) {
-  const data = Object.entries(info.data ?? {}).sort();
+function view([{ namespaceInfo: info, config = {} }, attributes, usage], refresh) {
+  const data = Object.entries(info.data ?? {}).filter(([key]) => !isRetentionKey(key)).sort();
   return [
     h('div', { class: 'columns' },
       card({ title: 'Summary' }, keyValues([
@@ -35,8 +36,8 @@ function view([{ namespaceInfo: info, config = {} }, attributes, usage]) {
         ['Owner', info.ownerEmail],
         info.limits?.blobSizeLimitError && ['Largest payload', formatBytes(info.limits.blobSizeLimitError)],
       ])),
-      card({ title: 'Retention and archival' }, keyValues([
-        ['Retention', `${formatDuration(config.workflowExecutionRetentionTtl)} after a workflow closes`],
+      card({ title: 'Retention and archival', actions: retentionButton(info, config, refresh) }, keyValues([
+        ...retentionRows(info, config),
         ['History archival', archival(config.historyArchivalState, config.historyArchivalUri)],
         ['Visibility archival', archival(config.visibilityArchivalState, config.visibilityArchivalUri)],
       ]))),

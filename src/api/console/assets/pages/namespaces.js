@@ -6,6 +6,7 @@ import { enumName, formatCount, formatDuration, truncate } from '../lib/format.j
 import { listNamespaces, matchingNames } from '../lib/namespaces.js';
 import { href, setQuery } from '../lib/router.js';
 import { badge, card, emptyState, icon, idText, live, pageHeader, table } from '../lib/ui.js';
+import { outcomeRetentions } from './retention.js';
 
 const REFRESH_MS = 30_000;
 const SHOWN_MAX = 100;
@@ -53,6 +54,10 @@ function view({ byName, isComplete }, text) {
   const names = matchingNames([...byName.keys()], text);
   const rows = names.slice(0, SHOWN_MAX).map((name) => ({ ...byName.get(name).namespaceInfo, ...byName.get(name) }));
   const workflows = ({ name }) => h('a', { href: href('namespaces', name, 'workflows') }, 'Workflows');
+  const retention = (row) => [
+    formatDuration(row.config?.workflowExecutionRetentionTtl),
+    outcomeRetentions(row).map(([label, period]) => h('div', { class: 'hint' }, `${label}: ${truncate(period, 20)}`)),
+  ];
   return [
     card({ flush: true }, table({
       label: 'Namespaces', rows, key: (row) => row.name,
@@ -60,7 +65,7 @@ function view({ byName, isComplete }, text) {
         { title: 'Name', cell: ({ name }) => idText(name, href('namespaces', name)) },
         { title: 'State', cell: stateBadge },
         { title: 'Description', class: 'optional', cell: (row) => idText(truncate(row.description ?? '', 300)) },
-        { title: 'Retention', cell: ({ config }) => formatDuration(config?.workflowExecutionRetentionTtl) },
+        { title: 'Retention', cell: retention },
         { title: 'Archival', cell: ({ config }) => config && enumName(config.historyArchivalState, 'ARCHIVAL_STATE') },
         { title: 'Open', cell: workflows },
       ],

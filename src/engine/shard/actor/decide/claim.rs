@@ -45,7 +45,10 @@ impl Actor {
             Some(ReplyKind::WorkflowTaskStarted(started)) => {
                 (Outcome::Started, Some(self.take_workflow_task(key, &entity, &claim, started)))
             }
-            Some(ReplyKind::ActivityStarted(started)) => (Outcome::Started, Some(Delivery::Activity(started))),
+            Some(ReplyKind::ActivityStarted(started)) => {
+                self.backlog.on_dispatched(&claim.queue);
+                (Outcome::Started, Some(Delivery::Activity(started)))
+            }
             Some(ReplyKind::Rejected(rejection)) if versioning::is_misrouted(&rejection) => {
                 metrics::counter!("task_claims_misrouted").increment(1);
                 self.backlog.on_misrouted_claim(&entity.namespace_id, &claim.task_key());
@@ -72,6 +75,7 @@ impl Actor {
             let run = self.entities.loaded(key)?.entity.runs.get(&claim.task.run_id)?;
             (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(entity))
         });
+        self.backlog.on_dispatched(&claim.queue);
         let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
         Delivery::Workflow(Box::new(WorkflowDelivery { started: Some(started), events: None, queries }))
     }

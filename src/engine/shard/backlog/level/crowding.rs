@@ -40,8 +40,9 @@ impl Level {
         while own.waiting.len() > share
             && let Some(position) = own.waiting.pop_last()
         {
-            self.held.remove(&position);
-            self.unread += 1;
+            if let Some(held) = self.held.remove(&position) {
+                self.unread.add(&held.task.workflow_id);
+            }
             own.leave_unread(position);
         }
         if !overflow.is_empty() {

@@ -1,0 +1,39 @@
+//! Lists the queues that workers have polled recently.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_machine::time::timestamp;
+use bristlecone_proto::node::QueueLoad;
+use bristlecone_storage::runtime::UnixNanos;
+use tokio::time::Instant;
+
+use super::{Brokers, IDLE_RETENTION, REGISTRATION_TIME};
+use crate::matching::{Listing, sum_of_loads};
+
+/// A worker counts as a poller for this long after a poll. A poll lasts up to a minute.
+const PRESENCE_TIME: Duration = Duration::from_secs(90);
+
+impl Brokers {
+    /// Adds the pollers of the queues that workers share.
+    pub fn list_pollers(&self, listing: &mut Listing, wall: UnixNanos) {
+        for (key, queue) in &self.queues {
+            let Some(queue) = listing.admits(key).then(|| queue.lock()).filter(|it| !it.is_private) else { continue };
+            let mut versions: BTreeMap<&str, QueueLoad> = BTreeMap::new();
+            for ((_, version), (at, _)) in &queue.pollers {
+                let age = Duration::from_nanos(u64::try_from(wall.saturating_sub(*at)).unwrap_or(0));
+                if age < IDLE_RETENTION {
+                    let (pollers, last_poll_time) = ((age < PRESENCE_TIME).into(), Some(timestamp(*at)));
+                    let load = versions.entry(version).or_default();
+                    *load = sum_of_loads([&*load, &QueueLoad { pollers, last_poll_time, ..QueueLoad::default() }]);
+                }
+            }
+            versions.iter().for_each(|(version, load)| listing.add(key, version, load));
+        }
+    }
+
+    /// Returns whether polls may still be on their way to new brokers.
+    pub fn is_reassigning(&self, now: Instant) -> bool {
+        self.since.is_some_and(|since| now.duration_since(since) <= REGISTRATION_TIME)
+    }
+}

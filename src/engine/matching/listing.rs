@@ -1,0 +1,142 @@
+//! Builds a page of a namespace's task queues from sources that each know a part, in any order.
+//!
+//! # Contract
+//! A listing keeps only the first queues of its selection, so its memory does not depend on how many there are. Once it
+//! has dropped a queue, or a source has more than it returned, the page ends before the first queue that may be
+//! incomplete.
+
+use std::collections::BTreeMap;
+
+use bristlecone_machine::time::{UnixNanos, nanos, timestamp};
+use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
+use bristlecone_proto::node::{ListedQueue, QueueKey, QueueLoad, QueuePage, QueueSelection};
+use prost::Message;
+use prost_types::Timestamp;
+
+use crate::visibility::rows_in_page;
+
+/// A page under construction.
+#[derive(Debug)]
+pub struct Listing {
+    selection: QueueSelection,
+    /// By name and kind.
+    queues: BTreeMap<(String, i32), ListedQueue>,
+    /// The last queue of the page, once it is known that others follow.
+    last: Option<(String, i32)>,
+}
+
+impl Listing {
+    /// Creates an empty page.
+    pub fn new(selection: QueueSelection) -> Self {
+        Self { selection, queues: BTreeMap::new(), last: None }
+    }
+
+    /// Returns whether a queue belongs to the page, as far as is known yet.
+    pub fn admits(&self, key: &QueueKey) -> bool {
+        let QueueSelection { namespace_id, name_prefix, after_name, after_kind, .. } = &self.selection;
+        key.namespace_id == *namespace_id
+            && key.name.starts_with(name_prefix)
+            && (&key.name, key.kind) > (after_name, *after_kind)
+            && !self.ends_before(&key.name, key.kind)
+            && key.name != INTERNAL_TASK_QUEUE
+    }
+
+    /// Returns whether the page ends before this queue, and therefore before all later ones.
+    pub fn ends_before(&self, name: &str, kind: i32) -> bool {
+        self.last.as_ref().is_some_and(|(last_name, last_kind)| (last_name.as_str(), *last_kind) < (name, kind))
+    }
+
+    /// Returns the entry of a queue, which is created if needed, or `None` if it does not belong to the page.
+    pub fn entry(&mut self, key: &QueueKey) -> Option<&mut ListedQueue> {
+        if !self.admits(key) {
+            return None;
+        }
+        let position = (key.name.clone(), key.kind);
+        if !self.queues.contains_key(&position) {
+            let queue = ListedQueue { name: key.name.clone(), kind: key.kind, ..ListedQueue::default() };
+            self.queues.insert(position.clone(), queue);
+        }
+        if self.queues.len() > self.selection.limit.max(1) as usize {
+            self.queues.pop_last();
+            self.last = self.queues.last_key_value().map(|(last, _)| last.clone());
+        }
+        self.queues.get_mut(&position)
+    }
+
+    /// Adds `count` waiting tasks for the workers of `version`. `oldest` is 0 if it is unknown.
+    pub fn add_tasks(&mut self, key: &QueueKey, version: &str, count: u64, oldest: UnixNanos) {
+        let oldest_task_time = (oldest != 0).then(|| timestamp(oldest));
+        self.add(key, version, &QueueLoad { backlog_count: count, oldest_task_time, ..QueueLoad::default() });
+    }
+
+    /// Adds the page of another source, which must be for the same selection.
+    pub fn merge(&mut self, page: QueuePage) {
+        if let Some(last) = page.queues.last().filter(|last| page.has_more && !self.ends_before(&last.name, last.kind))
+        {
+            let last = (last.name.clone(), last.kind);
+            self.queues.retain(|position, _| *position <= last);
+            self.last = Some(last);
+        }
+        for ListedQueue { name, kind, versions, is_lower_bound, .. } in page.queues {
+            let key = QueueKey { namespace_id: self.selection.namespace_id.clone(), name, kind };
+            versions.iter().for_each(|(version, load)| self.add(&key, version, load));
+            if let Some(queue) = self.entry(&key) {
+                queue.is_lower_bound |= is_lower_bound;
+            }
+        }
+    }
+
+    /// Returns the page, which is shortened if its queues are large.
+    pub fn into_page(self) -> QueuePage {
+        let mut queues: Vec<ListedQueue> = self.queues.into_values().collect();
+        let fitting = rows_in_page(&queues, Message::encoded_len);
+        let has_more = self.last.is_some() || fitting < queues.len();
+        queues.truncate(fitting);
+        QueuePage { queues, has_more, slots: None }
+    }
+
+    /// Adds what one source knows about a version. Sources have different tasks, but a queue's former broker may still
+    /// remember the same pollers as its current one.
+    pub(super) fn add(&mut self, key: &QueueKey, version: &str, load: &QueueLoad) {
+        let Some(queue) = self.entry(key) else { return };
+        let known = queue.versions.entry(version.to_owned()).or_default();
+        *known = QueueLoad { pollers: known.pollers.max(load.pollers), ..sum_of_loads([&*known, load]) };
+    }
+}
+
+/// Returns the load of different tasks and workers together.
+pub fn sum_of_loads<'a>(loads: impl IntoIterator<Item = &'a QueueLoad>) -> QueueLoad {
+    let both = |a: Option<Timestamp>, b: Option<Timestamp>| a.into_iter().chain(b);
+    loads.into_iter().fold(QueueLoad::default(), |sum, load| QueueLoad {
+        backlog_count: sum.backlog_count.saturating_add(load.backlog_count),
+        oldest_task_time: both(sum.oldest_task_time, load.oldest_task_time).min_by_key(nanos),
+        pollers: sum.pollers.saturating_add(load.pollers),
+        last_poll_time: both(sum.last_poll_time, load.last_poll_time).max_by_key(nanos),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(names: &[&str], limit: u32) -> QueuePage {
+        let mut listing = Listing::new(QueueSelection { limit, ..QueueSelection::default() });
+        for name in names {
+            listing.add_tasks(&QueueKey { name: (*name).into(), kind: 1, ..QueueKey::default() }, "", 1, 0);
+        }
+        listing.into_page()
+    }
+
+    #[test]
+    fn a_page_ends_where_its_shortest_source_does() {
+        let (short, long) = (page(&["d", "b", "c", "a"], 2), page(&["b", "c", "e"], 9));
+        for sources in [[&short, &long], [&long, &short]] {
+            let mut listing = Listing::new(QueueSelection { limit: 9, ..QueueSelection::default() });
+            sources.into_iter().for_each(|source| listing.merge(source.clone()));
+            let merged = listing.into_page();
+            let counts = merged.queues.iter().map(|it| (it.name.as_str(), it.versions[""].backlog_count));
+            assert_eq!((counts.collect::<Vec<_>>(), merged.has_more), (vec![("a", 1), ("b", 2)], true));
+        }
+        assert!(!page(&["a", "b", "a"], 2).has_more);
+    }
+}

@@ -1,0 +1,160 @@
+//! Lists a namespace's task queues.
+//!
+//! # Contract
+//! A page has every selected queue that has a waiting task or a recent poller, or else the call fails. Tasks are counted
+//! by the shards that own them, which are asked until each slot is covered once. Brokers contribute only the pollers,
+//! because they forget queues when they move or run out of room. Nexus tasks come from the nodes on which they wait.
+//!
+//! A page begins after a name, so its position stays valid across splits and failovers.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bristlecone_machine::time::{UnixNanos, nanos};
+use bristlecone_proto::Feature;
+use bristlecone_proto::entity::SlotRange;
+use bristlecone_proto::node::listed_queue::State;
+use bristlecone_proto::node::{ListShardQueues, ListedQueue, QueuePage, QueueSelection, request, response};
+use bristlecone_storage::planted;
+use bristlecone_storage::state::keys::Slot;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::errors::{overloaded, unavailable, unexpected_response};
+use super::fan_out::{divide, fan_out, owned_slots};
+use super::{NamespaceData, Result};
+use crate::matching::{Listing, sum_of_loads};
+use crate::metadata::slots;
+use crate::shard::scan_queues;
+
+/// The most lists that a node builds at once. Others wait.
+pub(super) const LISTS_MAX: usize = 4;
+/// The most shards that one list asks at once, which bounds its memory.
+const SHARDS_AT_ONCE: usize = 16;
+/// How long a shard's actor may take to respond, before the rows are read instead.
+const ACTOR_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a broker may take to respond, before the brokers are chosen and asked again.
+const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
+const BROKER_RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A queue whose oldest task has waited for this many nanoseconds is behind.
+const BEHIND: UnixNanos = 60_000_000_000;
+
+impl NamespaceData {
+    /// Returns a page of task queues, and the selection of the next page unless this is the last.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` below [`Feature::TaskQueueList`], `UNAVAILABLE` or `DEADLINE_EXCEEDED` if a shard or a
+    /// broker does not respond, and `RESOURCE_EXHAUSTED` if other lists keep the node busy until the deadline.
+    pub async fn task_queues(
+        &self,
+        selection: QueueSelection,
+        deadline: Instant,
+    ) -> Result<(Vec<ListedQueue>, Option<QueueSelection>)> {
+        self.router.meta().require(Feature::TaskQueueList, "listing task queues")?;
+        let turn = timeout_at(deadline, self.queue_lists.acquire()).await;
+        let _turn = turn.map_err(|_| overloaded("too many lists of task queues are in progress"))?;
+        let mut listing = Listing::new(selection.clone());
+        let take = |page| -> Result<()> {
+            listing.merge(page);
+            Ok(())
+        };
+        let parts = divide(&self.router.meta(), slots::ALL);
+        fan_out(parts, SHARDS_AT_ONCE, |asked| self.queues_of_shard(asked, &selection, deadline), take).await?;
+        self.queues_of_brokers(&selection, deadline).await?.into_iter().for_each(|page| listing.merge(page));
+        let (QueuePage { mut queues, has_more, .. }, now) = (listing.into_page(), self.queues.wall());
+        queues.iter_mut().for_each(|queue| summarize(queue, now));
+        let after =
+            |last: &ListedQueue| QueueSelection { after_name: last.name.clone(), after_kind: last.kind, ..selection };
+        let next = queues.last().filter(|_| has_more).map(after);
+        Ok((queues, next))
+    }
+
+    async fn queues_of_shard(
+        &self,
+        asked: Range<Slot>,
+        selection: &QueueSelection,
+        deadline: Instant,
+    ) -> Result<(Option<SlotRange>, QueuePage)> {
+        let group_id = self.router.owner_of(asked.start)?;
+        let list =
+            ListShardQueues { selection: Some(selection.clone()), group_id, slots: Some(slots::to_message(&asked)) };
+        let serve = |list| self.serve_queues(list);
+        match self.router.ask_leader(group_id, list, request::Kind::ListShardQueues, serve, deadline).await? {
+            response::Kind::QueuePage(page) => Ok((page.slots, page)),
+            _ => Err(unexpected_response(group_id)),
+        }
+    }
+
+    /// Asks all brokers. If one has failed, this waits until the others have taken over its polls.
+    async fn queues_of_brokers(&self, selection: &QueueSelection, deadline: Instant) -> Result<Vec<QueuePage>> {
+        loop {
+            if let Some(brokers) = self.queues.settled_brokers() {
+                let until = deadline.min(Instant::now() + BROKER_TIMEOUT);
+                let pages = join_all(brokers.into_iter().map(|node| self.queues_of_node(node, selection, until))).await;
+                if let Some(pages) = pages.into_iter().collect() {
+                    return Ok(pages);
+                }
+            }
+            if Instant::now() + BROKER_RETRY_PAUSE >= deadline {
+                return Err(unavailable("a node has not reported the pollers of its task queues; retry"));
+            }
+            sleep(BROKER_RETRY_PAUSE).await;
+        }
+    }
+
+    async fn queues_of_node(&self, node: u64, selection: &QueueSelection, deadline: Instant) -> Option<QueuePage> {
+        if node == self.router.node_id() {
+            return Some(self.queues.list(selection.clone()));
+        }
+        match self.router.peers().ask(node, request::Kind::ListNodeQueues(selection.clone()), deadline).await {
+            Ok(Some(response::Kind::QueuePage(page))) => Some(page),
+            _ => None,
+        }
+    }
+
+    /// Lists the queues of a shard that this node leads.
+    pub async fn serve_queues(&self, list: ListShardQueues) -> response::Kind {
+        let (selection, asked) = (list.selection.unwrap_or_default(), list.slots.map_or(slots::ALL, slots::of_message));
+        let shard = match self.router.confirm_leader(list.group_id, Some(asked.start)).await {
+            Ok(shard) => shard,
+            Err(redirect) => return redirect,
+        };
+        let held = shard.waiting_queues(selection.clone(), ACTOR_TIMEOUT).await;
+        let held = match held.filter(|held| held.slots.start == asked.start && held.slots.end <= asked.end) {
+            Some(held) if held.is_complete || planted!(QueuesListedFromMemory) => {
+                let slots = Some(slots::to_message(&held.slots));
+                return response::Kind::QueuePage(QueuePage { slots, ..held.page });
+            }
+            held => held,
+        };
+        ::metrics::counter!("task_queue_list_scans").increment(1);
+        let (group_id, meta) = (shard.group.id(), self.router.meta());
+        let scanned = self.store.read(move |store| {
+            let view = store.view();
+            let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else { return Ok(None) };
+            let known = held.filter(|held| held.slots == owned).map(|held| held.page).unwrap_or_default();
+            let slots = Some(slots::to_message(&owned));
+            scan_queues(&*view, owned, &meta, &selection, known).map(|page| Some(QueuePage { slots, ..page }))
+        });
+        match scanned.await {
+            Ok(Some(page)) => response::Kind::QueuePage(page),
+            Ok(None) => self.router.not_leader(group_id),
+            Err(error) => response::Kind::Failed(self.store.read_failed(&error)),
+        }
+    }
+}
+
+/// Sets the total and the state of a queue from its versions.
+fn summarize(queue: &mut ListedQueue, now: UnixNanos) {
+    let total = sum_of_loads(queue.versions.values());
+    queue.set_state(if queue.versions.values().any(|load| load.backlog_count > 0 && load.pollers == 0) {
+        State::NoWorker
+    } else if total.oldest_task_time.is_some_and(|oldest| now.saturating_sub(nanos(&oldest)) >= BEHIND) {
+        State::Behind
+    } else if total.pollers > 0 {
+        State::Polled
+    } else {
+        State::Idle
+    });
+    queue.total = Some(total);
+}

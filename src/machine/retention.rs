@@ -1,0 +1,42 @@
+//! Retention by outcome, which a namespace sets in its `data` so that any Temporal tool can change it.
+//!
+//! # Contract
+//! The key [`KEY_PREFIX`] followed by the name of an outcome has a duration such as `90d` as its value. It replaces the
+//! namespace's retention for all runs that closed with that status, including standalone activities and Nexus
+//! operations. Each run of a chain has its own outcome.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+
+use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
+
+use crate::time::{Units, parse_duration};
+
+/// The start of the keys in a namespace's data that set a retention.
+pub const KEY_PREFIX: &str = "bristlecone.retention.";
+/// Every status of a closed run, with its name in a key.
+pub const OUTCOMES: [(Status, &str); 6] = [
+    (Status::Completed, "completed"),
+    (Status::Failed, "failed"),
+    (Status::TimedOut, "timed-out"),
+    (Status::Canceled, "canceled"),
+    (Status::Terminated, "terminated"),
+    (Status::ContinuedAsNew, "continued-as-new"),
+];
+
+/// Returns the retentions that a namespace's data sets, in nanoseconds. The API rejects invalid entries, so they are
+/// skipped here only if a version without this feature has stored them.
+pub fn of_data(data: &BTreeMap<String, String>) -> BTreeMap<Status, i64> {
+    data.iter().filter_map(|(key, value)| Some((outcome_of(key)?, period_of(value)?))).collect()
+}
+
+/// Returns the outcome that a key names, or `None` for any other key.
+pub fn outcome_of(key: &str) -> Option<Status> {
+    let name = key.strip_prefix(KEY_PREFIX)?;
+    OUTCOMES.iter().find(|(_, known)| *known == name).map(|(status, _)| *status)
+}
+
+/// Parses a value into nanoseconds. Returns `None` unless it is a positive duration.
+pub fn period_of(value: &str) -> Option<i64> {
+    parse_duration(value, Units::GoAndDays).filter(|period| *period > 0)
+}
