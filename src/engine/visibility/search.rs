@@ -397,7 +397,7 @@ impl<'a> Search<'a> {
         let decoded =
             Visibility::decode(record).map_err(|error| crate::loader::report_undecodable("visibility", &error));
         let Ok(mut run) = decoded else { return Ok(()) };
-        self.waiting.annotate(&mut run, self.store, (slot, &self.list.namespace_id), self.deadline)?;
+        self.waiting.annotate(&mut run, self.store, (slot, self.list.namespace_id.as_str()), self.deadline)?;
         if !self.filter.matches(&run) {
             return Ok(());
         }

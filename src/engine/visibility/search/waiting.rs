@@ -63,7 +63,7 @@ impl Waiting {
                     && let Some((_, prefix)) = PREFIXES.iter().find(|(known, _)| *known == kind)
                 {
                     let (values, value) =
-                        (self.values.entry(run.into_owned()).or_default(), [prefix, &*queue].concat());
+                        (self.values.entry(run.into_owned()).or_default(), format!("{prefix}{queue}"));
                     if !values.contains(&value) {
                         values.push(value);
                     }
