@@ -142,6 +142,12 @@ bugs! {
     BacklogTailForgotten,
     /// A retention sweep that finds a namespace in a slot does not look for further ones.
     SweepSkipsNamespaces,
+    /// A retention sweep applies a namespace's shortest retention to every outcome.
+    ShortestRetentionForAll,
+    /// A retention sweep applies a namespace's longest retention to every outcome.
+    LongestRetentionForAll,
+    /// A shard lists the task queues that it has in memory, even if it has not found all yet or has evicted some.
+    QueuesListedFromMemory,
     /// A new leader does not look for the outbound calls of earlier epochs.
     CallsForgotten,
     /// A callback request that timed out is recorded as delivered.
@@ -200,6 +206,8 @@ bugs! {
     SilentShardUncounted,
     /// A request to all shards trusts the shard map, and does not check which slots the responses cover.
     FanOutIncomplete,
+    /// The index keeps a reason for being stuck after the run has recovered.
+    StuckIndexKept,
     /// Continue-as-new drops the receipts that deduplicate incoming messages.
     ReceiptsLost,
     /// Recovery mistakes a lost log tail for one that was never written.

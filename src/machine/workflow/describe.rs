@@ -86,7 +86,7 @@ fn info(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutio
     let close_time = run.head.close_time.as_ref();
     let versioning = run.head.versioning.as_ref();
     let auto_reset_points = match close_time.filter(|_| !run.head.successor_run_id.is_empty()) {
-        Some(close) => successor::reset_points(run, nanos(close), ctx.namespace.retention),
+        Some(close) => successor::reset_points(run, nanos(close), ctx),
         None => run.head.auto_reset_points.clone(),
     };
     WorkflowExecutionInfo {

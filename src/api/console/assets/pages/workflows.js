@@ -5,6 +5,8 @@ import { h, replace } from '../lib/dom.js';
 import { hoursAgo } from '../lib/filter.js';
 import { href } from '../lib/router.js';
 import { button, emptyState, pageHeader } from '../lib/ui.js';
+import { withStuckMarks } from './attention/marks.js';
+import { withBatchActions } from './batch/selection.js';
 import { workflowTable } from './list/cells.js';
 import { chosenColumns } from './list/columns.js';
 import { PAGE_SIZE } from './list/paged.js';
@@ -26,12 +28,13 @@ export function render(root, context) {
     kind: 'primary', icon: 'plus', disabled: denied(namespace, 'write'),
     onclick: () => startWorkflow({ namespace, signal }, {}, { examples: shown }),
   });
-  const actions = [h('a', { class: 'button', href: href('namespaces', namespace, 'import') }, 'Import history'), start];
-  replace(root, pageHeader({ title: 'Workflows', actions }), searchableList(context, {
+  const list = withBatchActions(context, withStuckMarks(context, {
     ...chosenColumns(context, workflowTable(namespace, 'workflows')),
     label: 'Workflows', section: 'workflows', idAttribute: 'WorkflowId', countMethod: 'CountWorkflowExecutions',
     examples: examples(), search, empty: firstRun,
   }));
+  const actions = [h('a', { class: 'button', href: href('namespaces', namespace, 'import') }, 'Import history'), start];
+  replace(root, pageHeader({ title: 'Workflows', actions }), searchableList(context, list));
 }
 
 function examples() {
@@ -40,7 +43,8 @@ function examples() {
     ['Ids with a prefix', 'WorkflowId STARTS_WITH "order-"'],
     ['Failed in the last hour', `ExecutionStatus IN ("Failed", "TimedOut") AND CloseTime > ${hoursAgo(1)}`],
     ['Running for over a day', `ExecutionStatus = "Running" AND StartTime < ${hoursAgo(24)}`],
-    ['Failing workflow tasks', 'TemporalReportedProblems IS NOT NULL AND ExecutionStatus = "Running"'],
+    ['Stuck on a failure', 'BristleconeStuck IS NOT NULL'],
+    ['With an activity waiting on a queue', 'BristleconeWaitingFor = "Activity:payments"'],
     ['Without child workflows', 'ParentWorkflowId IS NULL'],
     ['Slowest first', 'ExecutionDuration > "1m" ORDER BY ExecutionDuration DESC'],
   ];
