@@ -6,7 +6,7 @@
 //! | waiting for a worker | true | unset | a claim of its task; schedule-to-start or schedule-to-close timeout |
 //! | started | false | set | the worker; start-to-close, heartbeat or schedule-to-close timeout |
 //! | in retry backoff | false | unset | reaching `scheduled_time`; schedule-to-close timeout |
-//! | paused between attempts | false | unset | an operator |
+//! | paused between attempts | false | unset | an operator; if standalone, also the schedule-to-close timeout |
 //!
 //! ```text
 //! scheduled ─ offered ─ started ─┬─ completed, canceled ──────────────► closed
@@ -20,7 +20,7 @@
 pub mod commands;
 mod heartbeat;
 mod operator;
-mod options;
+pub(crate) mod options;
 mod respond;
 mod retry;
 pub mod rules;

@@ -108,6 +108,10 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         | Kind::CancelStandalone(_)
         | Kind::TerminateStandalone(_)
         | Kind::DeleteStandalone(_)
+        | Kind::PauseStandalone(_)
+        | Kind::UnpauseStandalone(_)
+        | Kind::ResetStandalone(_)
+        | Kind::UpdateStandalone(_)
         | Kind::StartNexus(_)
         | Kind::DescribeNexus(_)
         | Kind::CancelNexus(_)
@@ -123,6 +127,10 @@ fn decide_activity(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::CancelStandalone(input) => standalone::request_cancel(draft, input),
         Kind::TerminateStandalone(input) => standalone::terminate(draft, input),
         Kind::DeleteStandalone(input) => standalone::delete(draft, input),
+        Kind::PauseStandalone(input) => standalone::pause(draft, input),
+        Kind::UnpauseStandalone(input) => standalone::unpause(draft, input),
+        Kind::ResetStandalone(input) => standalone::reset(draft, input),
+        Kind::UpdateStandalone(input) => standalone::update_options(draft, input),
         _ => decide_common(draft, input),
     }
 }

@@ -3,9 +3,10 @@
 //! # Contract
 //! A failed check returns the message for the caller. A request handler turns it into `INVALID_ARGUMENT`; a command
 //! handler fails the workflow task with it. Sizes are encoded sizes in bytes. Checks that fill in defaults return a
-//! completed copy and do not modify their argument.
+//! completed copy, unless their argument is mutable.
 
 pub(crate) mod activity;
+pub mod activity_command;
 pub mod callback_url;
 pub mod deployment;
 pub(crate) mod failure;
@@ -19,17 +20,18 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::common::v1::{Link, Memo, Payloads, Priority, link};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, TaskQueueKind};
+use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflow::v1::VersioningOverride;
+use bristlecone_proto::{EntityKind, Feature};
 use prost::Message;
 use prost_types::Duration;
 
-use crate::context::Limits;
+use crate::context::{Limits, StepContext};
 
 /// Temporal's message for a payload above `limit.blobSize.error`.
 pub const BLOB_TOO_LARGE: &str = "Blob data size exceeds limit.";
@@ -88,6 +90,22 @@ pub fn update<'a>(request: Option<&'a Request>, limits: &Limits) -> Result<&'a R
         return Err(BLOB_TOO_LARGE.into());
     }
     Ok(request)
+}
+
+/// Checks the names of the Nexus operation whose handler sent a request. Below [`Feature::Api164`] it removes them, and
+/// the SDKs then serialize as they do with an older server.
+pub(crate) fn serialization_context(
+    context: &mut Option<PropagatedSerializationContext>,
+    ctx: &StepContext<'_>,
+) -> Result<(), String> {
+    context.take_if(|_| !ctx.has_feature(Feature::Api164));
+    let Some(PropagatedSerializationContext { endpoint, service, operation }) = context else { return Ok(()) };
+    let limits = ctx.limits;
+    let limit = limits.id_bytes_max.max(limits.nexus.service_bytes_max).max(limits.nexus.operation_bytes_max);
+    if [endpoint, service, operation].iter().any(|name| name.len() > limit) {
+        return Err(format!("propagated_nexus_serialization_context has a name of more than {limit} bytes"));
+    }
+    Ok(())
 }
 
 /// Checks a duration, and returns it capped at 100 years.

@@ -1,22 +1,29 @@
 //! Shared code for the RPCs of standalone activities: addressing, descriptions and list entries.
 
-use bristlecone_machine::reply;
+use bristlecone_machine::activity::standalone;
 use bristlecone_machine::time::{duration, nanos};
-use bristlecone_proto::EntityKind;
+use bristlecone_machine::validate::activity_command::ActivityCommand;
 use bristlecone_proto::entity::EntityId;
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityExecutionListInfo;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution};
-use bristlecone_proto::temporal::api::enums::v1::{ActivityExecutionStatus, WorkflowExecutionStatus};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse,
 };
+use bristlecone_proto::{EntityKind, Feature, record};
 use bristlecone_query::NAMESPACE_DIVISION;
 use tokio::time::Instant;
 
 use super::namespaces::entity_id;
 use super::{Frontend, Result};
+
+/// Where a request to pause, unpause, reset or update an activity goes.
+pub(super) struct CommandTarget {
+    pub entity: EntityId,
+    /// Set if the request must be sent as one for a workflow's activities: the activity belongs to a workflow, or the
+    /// cluster is below [`Feature::Api164`].
+    pub execution: Option<WorkflowExecution>,
+}
 
 /// Returns the entity id of a standalone activity.
 pub(super) fn entity(namespace: &record::Namespace, activity_id: &str) -> EntityId {
@@ -48,25 +55,27 @@ impl Frontend {
         self.workflow_entity(namespace, Some(execution.get_or_insert_default()))
     }
 
-    /// Validates the ids in a request to pause, unpause, reset or update an activity, and returns its entity and
-    /// execution.
-    pub(super) fn resolve_activity(
+    /// Validates a request to pause, unpause, reset or update an activity, and returns where it goes. An empty
+    /// `workflow_id` means a standalone activity.
+    pub(super) fn command_target(
         &self,
         namespace: &str,
         workflow_id: &str,
-        activity_id: &str,
-        run_id: &str,
-    ) -> Result<(EntityId, WorkflowExecution)> {
-        let namespace = self.namespace(namespace)?;
-        if activity_id.is_empty() {
-            return Err(reply::invalid_argument("activity ID is required"));
+        command: ActivityCommand<'_>,
+    ) -> Result<CommandTarget> {
+        let is_standalone = workflow_id.is_empty();
+        if is_standalone {
+            self.check_standalone_activities(namespace)?;
         }
-        super::check::run_id(run_id)?;
-        if !workflow_id.is_empty() {
-            super::check::workflow_id(workflow_id, &self.settings().core)?;
+        let (limits, namespace) = (&self.settings_of(namespace).core, self.namespace(namespace)?);
+        command.check(limits)?;
+        if !is_standalone {
+            super::check::workflow_id(workflow_id, limits)?;
         }
-        let execution = execution(workflow_id, activity_id, run_id);
-        Ok((entity_id(&namespace.record, &execution.workflow_id), execution))
+        let execution = execution(workflow_id, command.activity_id, command.run_id);
+        let entity = entity_id(&namespace.record, &execution.workflow_id);
+        let has_own_inputs = is_standalone && self.meta().has_feature(Feature::Api164);
+        Ok(CommandTarget { entity, execution: (!has_own_inputs).then_some(execution) })
     }
 
     /// Describes a standalone activity and adds the token for long polling its next change.
@@ -85,17 +94,7 @@ impl Frontend {
 
 /// Converts a visibility record into an activity's list entry.
 pub(super) fn list_entry(run: WorkflowExecutionInfo) -> ActivityExecutionListInfo {
-    let status = match run.status() {
-        WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused => ActivityExecutionStatus::Running,
-        WorkflowExecutionStatus::Completed => ActivityExecutionStatus::Completed,
-        WorkflowExecutionStatus::Failed => ActivityExecutionStatus::Failed,
-        WorkflowExecutionStatus::Canceled => ActivityExecutionStatus::Canceled,
-        WorkflowExecutionStatus::Terminated => ActivityExecutionStatus::Terminated,
-        WorkflowExecutionStatus::TimedOut => ActivityExecutionStatus::TimedOut,
-        WorkflowExecutionStatus::ContinuedAsNew | WorkflowExecutionStatus::Unspecified => {
-            ActivityExecutionStatus::Unspecified
-        }
-    };
+    let status = standalone::status(run.status());
     let execution = run.execution.unwrap_or_default();
     let mut attributes = run.search_attributes.unwrap_or_default();
     attributes.indexed_fields.remove(NAMESPACE_DIVISION);
@@ -112,13 +111,14 @@ pub(super) fn list_entry(run: WorkflowExecutionInfo) -> ActivityExecutionListInf
         state_transition_count: run.state_transition_count,
         state_size_bytes: run.history_size_bytes,
         execution_duration: took.map(|(close, start)| duration(nanos(close).saturating_sub(nanos(start)))),
-        execution_time: run.execution_time.filter(|time| Some(time) != run.start_time.as_ref()),
+        execution_time: run.execution_time,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
+    use bristlecone_proto::temporal::api::enums::v1::{ActivityExecutionStatus, WorkflowExecutionStatus};
     use prost_types::Timestamp;
 
     use super::*;

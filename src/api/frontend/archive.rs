@@ -19,8 +19,9 @@ use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, HistoryPageTo
 use bristlecone_proto::node::EventPage;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::errordetails::v1::NotFoundFailure;
+use bristlecone_proto::temporal::api::history::v1::{self as history, history_event::Attributes};
 use bytes::Bytes;
-use prost::Name;
+use prost::{Message, Name};
 use tokio::time::{Instant, timeout_at};
 
 use super::history::{Direction, HistoryRead, HistoryResponse, HistorySource};
@@ -188,11 +189,20 @@ impl Frontend {
 
 impl HistorySource for History {
     async fn end(&self, _: &EntityId, _: HistoryHead, _: Option<i64>, _: Instant) -> Result<HistoryEnd> {
+        let first = self.page(1..self.next_event_id, 1, false).await.map_err(rejection)?.into_iter().next();
+        let first = first.and_then(|batch| history::History::decode(batch.events).ok()?.events.into_iter().next());
+        let serialization_context = match first.and_then(|event| event.attributes) {
+            Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) => {
+                started.propagated_nexus_serialization_context.map(Box::new)
+            }
+            _ => None,
+        };
         Ok(HistoryEnd {
             run_id: self.run.run_id.clone(),
             next_event_id: self.next_event_id,
             last_batch_id: self.last_batch_id,
             running: false,
+            serialization_context,
             ..HistoryEnd::default()
         })
     }

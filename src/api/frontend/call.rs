@@ -55,6 +55,8 @@ pub struct Call {
     pub polls_end: Option<Instant>,
     /// Name of the SDK or tool. Empty if the caller did not send one.
     pub client_name: String,
+    /// Version of the SDK or tool. Empty if the caller did not send one.
+    pub client_version: String,
     /// Whether the caller follows a run to the successor that a retry or cron schedule started.
     pub follows_runs: bool,
     /// Whether the caller can run eager activities, which are returned in the response to a completed workflow task.
@@ -76,6 +78,7 @@ impl Call {
             deadline: metadata.timeout.and_then(|timeout| now.checked_add(timeout)),
             polls_end: metadata.polls_end,
             client_name: metadata.client_name.to_owned(),
+            client_version: metadata.client_version.to_owned(),
             follows_runs: metadata.supported_features.split(',').any(|feature| feature == "follows-next-run-id"),
             supports_eager_activities: version::supports_eager_activities(
                 metadata.client_name,
@@ -100,6 +103,7 @@ impl Call {
             deadline: Some(started + time),
             polls_end: None,
             client_name: String::new(),
+            client_version: String::new(),
             follows_runs: true,
             supports_eager_activities: true,
             attribution: Attribution::default(),

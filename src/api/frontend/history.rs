@@ -33,6 +33,7 @@ use bristlecone_proto::node::EventPage;
 use bristlecone_proto::temporal::api::common::v1::{DataBlob, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::{EncodingType, HistoryEventFilterType};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
@@ -59,6 +60,10 @@ pub struct HistoryResponse {
     /// Whether the events come from the archive. Unused when reading backward.
     #[prost(bool, tag = "4")]
     pub archived: bool,
+    /// The Nexus operation whose handler started the run. Set on the first page and with the close event, and unused
+    /// when reading backward.
+    #[prost(message, optional, boxed, tag = "5")]
+    pub serialization_context: Option<Box<PropagatedSerializationContext>>,
 }
 
 impl HistoryResponse {
@@ -177,13 +182,15 @@ impl HistoryRead {
     pub async fn forward(self, source: &impl HistorySource, call: &Call, tokens: &Tokens) -> Result<HistoryResponse> {
         // A browser cannot decode raw batches.
         let raw = self.raw && !call.is_console();
+        let mut serialization_context = None;
         let page = match self.filter {
-            HistoryEventFilterType::CloseEvent => self.close_event(source, call).await?,
+            HistoryEventFilterType::CloseEvent => self.close_event(source, call, &mut serialization_context).await?,
             HistoryEventFilterType::Unspecified | HistoryEventFilterType::AllEvent => {
-                self.all_events(source, call).await?
+                self.all_events(source, call, &mut serialization_context).await?
             }
         };
-        Ok(HistoryResponse { archived: source.archived_close_time().is_some(), ..seal(page, raw, source, tokens) })
+        let archived = source.archived_close_time().is_some();
+        Ok(HistoryResponse { archived, serialization_context, ..seal(page, raw, source, tokens) })
     }
 
     /// Reads a page, newest event first.
@@ -207,7 +214,12 @@ impl HistoryRead {
         Ok(seal(Page { batches: vec![encode(events)], next }, false, source, tokens))
     }
 
-    async fn all_events(self, source: &impl HistorySource, call: &Call) -> Result<Page> {
+    async fn all_events(
+        self,
+        source: &impl HistorySource,
+        call: &Call,
+        context: &mut Option<Box<PropagatedSerializationContext>>,
+    ) -> Result<Page> {
         let with_virtual = call.wants_virtual_events() && !self.wait;
         let mut virtual_events = None;
         let mut token = match self.token {
@@ -216,7 +228,7 @@ impl HistoryRead {
                 let head = HistoryHead { with_start: true, with_virtual_events: with_virtual, ..head(&self.execution) };
                 let end = source.end(&self.entity, head, None, call.work_deadline()).await?;
                 let token = token_at(&self.entity, &end, 1);
-                virtual_events = Some(end.virtual_events);
+                (virtual_events, *context) = (Some(end.virtual_events), end.serialization_context);
                 token
             }
         };
@@ -259,7 +271,12 @@ impl HistoryRead {
         Ok(Page { batches, next })
     }
 
-    async fn close_event(self, source: &impl HistorySource, call: &Call) -> Result<Page> {
+    async fn close_event(
+        self,
+        source: &impl HistorySource,
+        call: &Call,
+        context: &mut Option<Box<PropagatedSerializationContext>>,
+    ) -> Result<Page> {
         let mut head = self.token.as_ref().map_or_else(|| head(&self.execution), head_of);
         if let Some(execution) = head.execution.as_mut().filter(|execution| execution.run_id.is_empty()) {
             // Pin the current run, in case another run replaces it during the wait.
@@ -273,6 +290,7 @@ impl HistoryRead {
             source.end(&self.entity, head, None, call.work_deadline()).await?
         };
         let token = token_at(&self.entity, &end, end.last_batch_id);
+        *context = end.serialization_context;
         if end.running {
             return Ok(Page { batches: Vec::new(), next: self.wait.then_some(token) });
         }
@@ -356,7 +374,7 @@ fn seal(page: Page, raw: bool, source: &impl HistorySource, tokens: &Tokens) -> 
         true => (Bytes::new(), page.batches.into_iter().map(blob).collect()),
         false => (page.batches.concat().into(), Vec::new()),
     };
-    HistoryResponse { history: Some(history), raw_history, next_page_token, archived: false }
+    HistoryResponse { history: Some(history), raw_history, next_page_token, ..HistoryResponse::default() }
 }
 
 fn head(execution: &WorkflowExecution) -> HistoryHead {

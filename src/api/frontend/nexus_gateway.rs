@@ -179,10 +179,7 @@ impl NexusCall {
             return Err(bad_request("result exceeds size limit"));
         }
         let completed = self.frontend.router().complete_nexus_operation(token, completion, self.call.work_deadline());
-        completed.await.map_err(|rejection| match rejection.code {
-            code::NOT_FOUND => HandlerError::exposing(&rejection),
-            _ => HandlerError::concealing(&rejection),
-        })
+        completed.await.map_err(|rejection| HandlerError::of_completion(&rejection))
     }
 
     async fn admit_to_queue(&self, name: &str, queue: String) -> NexusResult<Admitted> {

@@ -11,11 +11,12 @@ const KNOWN: &str = include_str!("known.txt");
 const OTHER_RELEASES: &str = include_str!("other_releases.txt");
 
 /// Names that other Temporal releases use for a supported setting, each with its current name.
-const ALIASES: [(&str, &str); 8] = [
+const ALIASES: [(&str, &str); 9] = [
     ("callback.allowedAddresses", "component.callbacks.allowedAddresses"),
     ("callback.request.timeout", "component.callbacks.request.timeout"),
     ("callback.retryPolicy.initialInterval", "component.callbacks.retryPolicy.initialInterval"),
     ("callback.retryPolicy.maxInterval", "component.callbacks.retryPolicy.maxInterval"),
+    ("callback.totalMaxSizePerExecution", "callback.nexusHandler.sourceContext.aggregateMaxSize"),
     ("system.maxCHASMCallbacksPerWorkflow", "callback.maxPerExecution"),
     ("chasm.callback.allowedAddresses", "component.callbacks.allowedAddresses"),
     ("frontend.maxCallbacksPerWorkflow", "system.maxCallbacksPerWorkflow"),

@@ -129,6 +129,11 @@ impl HandlerError {
         Self::new(classify(rejection).0, rejection.message.as_str())
     }
 
+    /// Converts the rejection of a completion. The handler learns why its operation is gone, and no other details.
+    pub fn of_completion(rejection: &Rejection) -> Self {
+        if rejection.code == code::NOT_FOUND { Self::exposing(rejection) } else { Self::concealing(rejection) }
+    }
+
     /// Returns the error's type, or `None` if the specification does not define it.
     pub fn error_type(&self) -> Option<ErrorType> {
         ErrorType::ALL.into_iter().find(|known| known.name() == self.type_name)

@@ -32,6 +32,15 @@ pub fn encoded_as(encoding: &'static str, data: Bytes) -> Payload {
     Payload { metadata, data, ..Payload::default() }
 }
 
+/// Encodes a message that the server itself sends to an SDK. The marker tells the SDK to apply the user's codec to the
+/// payloads inside the message, and not to the message.
+pub fn system_message(message: &impl Message, full_name: &str) -> Payload {
+    let mut payload = encoded_as("binary/protobuf", message.encode_to_vec().into());
+    payload.metadata.insert(MESSAGE_TYPE.into(), full_name.to_owned().into());
+    payload.metadata.insert("__temporal_system_payload".into(), Bytes::from_static(b"true"));
+    payload
+}
+
 /// Decodes the content of a request or response.
 ///
 /// # Errors

@@ -32,7 +32,8 @@ use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::taskqueue::v1::{PollerScalingDecision, TaskQueue};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest,
-    RespondWorkflowTaskCompletedResponse, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
+    RespondWorkflowTaskCompletedResponse, StartActivityExecutionRequest, StartActivityExecutionResponse,
+    StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_transport::PeerError;
@@ -42,6 +43,7 @@ use tokio::time::Instant;
 
 use super::errors::{corrupt_history, overloaded, peer_failure, unavailable};
 use super::metrics::Request;
+use super::requests::StandaloneStart;
 use super::{HistoryClient, Result, Router, new_id};
 use crate::matching::{Delivered, QueueSeries, Queues};
 
@@ -113,9 +115,12 @@ impl TaskDispatcher {
     pub async fn poll_activity_task(
         &self,
         namespace: &record::Namespace,
-        poll: Poll,
+        mut poll: Poll,
         deadline: Instant,
     ) -> Result<Option<PollActivityTaskQueueResponse>> {
+        if let Some(principal) = super::principal::current() {
+            poll.worker.get_or_insert_default().principal = Some(*principal);
+        }
         let Some(delivered) = self.poll(namespace, TaskKind::Activity, poll, deadline).await? else { return Ok(None) };
         match delivered.task {
             deliver::Task::Activity(started) => Ok(Some(PollActivityTaskQueueResponse {
@@ -305,6 +310,26 @@ impl TaskDispatcher {
         Ok(*response)
     }
 
+    /// Starts a standalone activity. The response has its first task if the start is eager.
+    ///
+    /// # Errors
+    /// Fails as [`Router::call`] does.
+    pub async fn start_activity(
+        &self,
+        entity: &EntityId,
+        request: StartActivityExecutionRequest,
+        deadline: Instant,
+    ) -> Result<StartActivityExecutionResponse> {
+        Ok(match self.router.call(entity, request, deadline).await? {
+            StandaloneStart::Queued(response) => *response,
+            StandaloneStart::Eager(started) => {
+                let task = self.activity_task(*started);
+                let run_id = task.activity_run_id.clone();
+                StartActivityExecutionResponse { run_id, started: true, link: None, eager_activity_task: Some(task) }
+            }
+        })
+    }
+
     /// Builds a task that is returned with a completion. Reads its events unless the shard has sent them as `batches`.
     async fn workflow_task_with_events(
         &self,
@@ -448,11 +473,11 @@ impl TaskDispatcher {
         let token = started.token.unwrap_or_default();
         let scheduled = started.scheduled.unwrap_or_default();
         // A standalone activity has no workflow, but some SDKs read the workflow execution's fields regardless.
-        let (workflow_execution, activity_run_id) = match EntityKind::of(&token.workflow_id) {
-            EntityKind::Activity => (WorkflowExecution::default(), token.run_id.clone()),
+        let (workflow_execution, activity_run_id, scheduled_event_id) = match EntityKind::of(&token.workflow_id) {
+            EntityKind::Activity => (WorkflowExecution::default(), token.run_id.clone(), 0),
             EntityKind::Workflow | EntityKind::Schedule | EntityKind::NexusOperation => {
                 let run = WorkflowExecution { workflow_id: token.workflow_id.clone(), run_id: token.run_id.clone() };
-                (run, String::new())
+                (run, String::new(), token.scheduled_event_id)
             }
         };
         PollActivityTaskQueueResponse {
@@ -475,6 +500,8 @@ impl TaskDispatcher {
             heartbeat_timeout: started.heartbeat_timeout,
             retry_policy: started.retry_policy,
             priority: started.priority,
+            scheduled_event_id,
+            propagated_nexus_serialization_context: started.serialization_context,
             ..PollActivityTaskQueueResponse::default()
         }
     }

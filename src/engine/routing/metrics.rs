@@ -122,6 +122,10 @@ fn operation_of(kind: &Kind) -> (&'static str, &'static str) {
         | Kind::DescribeStandalone(_)
         | Kind::CancelStandalone(_)
         | Kind::TerminateStandalone(_)
+        | Kind::PauseStandalone(_)
+        | Kind::UnpauseStandalone(_)
+        | Kind::ResetStandalone(_)
+        | Kind::UpdateStandalone(_)
         | Kind::DeleteStandalone(_) => history!("StandaloneActivity"),
         Kind::StartNexus(_)
         | Kind::DescribeNexus(_)

@@ -21,6 +21,15 @@ pub trait EntityRequest {
     fn unwrap_reply(reply: Kind) -> Option<Self::Reply>;
 }
 
+/// The reply to the start of a standalone activity.
+#[derive(Debug)]
+pub enum StandaloneStart {
+    /// The activity's tasks go through its queue, or the request found an existing activity.
+    Queued(Box<api::StartActivityExecutionResponse>),
+    /// The caller runs the first attempt.
+    Eager(Box<entity::ActivityStarted>),
+}
+
 /// Converts an entity's reply to a request of type `R`.
 ///
 /// # Errors
@@ -118,12 +127,20 @@ entity_requests! {
     UpdateActivityOptions(api::UpdateActivityOptionsRequest) -> ActivityOptions(api::UpdateActivityOptionsResponse);
 
     // Standalone activities
-    StartStandalone(api::StartActivityExecutionRequest) -> StartStandalone(api::StartActivityExecutionResponse);
+    StartStandalone(api::StartActivityExecutionRequest) -> {
+        StandaloneStart:
+        Kind::StartStandalone(response) => StandaloneStart::Queued(response),
+        Kind::ActivityStarted(task) => StandaloneStart::Eager(task)
+    };
     DescribeStandalone(api::DescribeActivityExecutionRequest)
         -> DescribeStandalone(Box<api::DescribeActivityExecutionResponse>);
     CancelStandalone(api::RequestCancelActivityExecutionRequest);
     TerminateStandalone(api::TerminateActivityExecutionRequest);
     DeleteStandalone(api::DeleteActivityExecutionRequest);
+    PauseStandalone(api::PauseActivityExecutionRequest);
+    UnpauseStandalone(api::UnpauseActivityExecutionRequest);
+    ResetStandalone(api::ResetActivityExecutionRequest);
+    UpdateStandalone(api::UpdateActivityExecutionOptionsRequest) -> ActivityOptions(api::UpdateActivityOptionsResponse);
 
     // Nexus operations
     CompleteNexusOperation(entity::CompleteNexusOperation);

@@ -70,9 +70,10 @@ impl WorkflowClient {
         deadline: Instant,
     ) -> Result<PollWorkflowExecutionUpdateResponse> {
         let status = self.router.call(entity, request, deadline).await?;
-        let UpdateWorkflowExecutionResponse { update_ref, outcome, stage, .. } =
-            self.update_response(entity, status, deadline).await?;
-        Ok(PollWorkflowExecutionUpdateResponse { outcome, stage, update_ref })
+        let UpdateWorkflowExecutionResponse {
+            update_ref, outcome, stage, propagated_nexus_serialization_context, ..
+        } = self.update_response(entity, status, deadline).await?;
+        Ok(PollWorkflowExecutionUpdateResponse { outcome, stage, update_ref, propagated_nexus_serialization_context })
     }
 
     /// Starts a workflow and sends it an update in one step, for `ExecuteMultiOperation`.
@@ -111,6 +112,7 @@ impl WorkflowClient {
             update_ref: Some(UpdateRef { workflow_execution: Some(execution), update_id: status.update_id }),
             outcome,
             stage: status.stage,
+            propagated_nexus_serialization_context: status.serialization_context.map(|context| *context),
             ..UpdateWorkflowExecutionResponse::default()
         })
     }

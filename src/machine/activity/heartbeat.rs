@@ -1,9 +1,10 @@
 //! Activity heartbeats, with which a worker reports liveness and progress.
 
 use bristlecone_proto::entity::{HeartbeatActivity, reply::Kind as ReplyKind};
+use bristlecone_proto::temporal::api::common::v1::Payloads;
 use bristlecone_proto::temporal::api::workflowservice::v1::RecordActivityTaskHeartbeatResponse;
 
-use super::{find_started, respond};
+use super::{FoundActivity, find_started, respond, standalone};
 use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::validate::{self, failure};
@@ -17,6 +18,7 @@ pub(crate) fn heartbeat_activity(mut draft: Draft<'_>, input: &HeartbeatActivity
         Err(rejection) => return draft.reject(rejection),
     };
     draft.begin_transition(&found.run_id);
+    standalone::note_report(&mut draft, &found.run_id);
     if !validate::payloads_fit(input.details.as_ref(), draft.ctx().limits) {
         let failure = failure::server(failure::HEARTBEAT_TOO_LARGE, true);
         respond::fail_attempt(&mut draft, &found, Some(failure), &input.identity, None);
@@ -25,17 +27,24 @@ pub(crate) fn heartbeat_activity(mut draft: Draft<'_>, input: &HeartbeatActivity
     }
     let response = RecordActivityTaskHeartbeatResponse {
         cancel_requested: found.activity.cancel_requested,
-        activity_paused: found.activity.paused,
+        // The worker of a standalone activity is told of one command only.
+        activity_paused: found.activity.paused
+            && !(found.activity.is_standalone_pause && found.activity.reset_requested),
         activity_reset: found.activity.reset_requested,
     };
+    record(&mut draft, &found, input.details.clone());
+    draft.finish(reply::of(ReplyKind::Heartbeat(response)))
+}
+
+/// Stores a heartbeat of the started attempt. The transition must have begun.
+pub(super) fn record(draft: &mut Draft<'_>, found: &FoundActivity, details: Option<Payloads>) {
     let now = timestamp(draft.now());
     let run = draft.run_mut(&found.run_id);
     if let Some(standalone) = &mut run.head.standalone {
         standalone.heartbeats = standalone.heartbeats.saturating_add(1);
     }
     if let Some(activity) = run.activities.get_mut(&found.activity.scheduled_event_id) {
-        activity.heartbeat_details.clone_from(&input.details);
+        activity.heartbeat_details = details;
         activity.last_heartbeat_time = Some(now);
     }
-    draft.finish(reply::of(ReplyKind::Heartbeat(response)))
 }

@@ -8,6 +8,8 @@
 //!
 //! Each activity has a stamp, a counter that is copied into the tasks offered for it. Rescheduling the activity changes
 //! its stamp, which invalidates any task that was already offered.
+//!
+//! Standalone activities get these inputs only below feature level 3. Their own are in `standalone/operator.rs`.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -318,15 +320,20 @@ fn change(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, change: 
 }
 
 fn unpause(activity: &mut record::Activity) {
+    clear_pause(activity);
+    activity.stamp = activity.stamp.wrapping_add(1);
+}
+
+pub(super) fn clear_pause(activity: &mut record::Activity) {
     activity.paused = false;
+    activity.is_standalone_pause = false;
     activity.paused_time = None;
     activity.paused_by.clear();
     activity.pause_reason.clear();
     activity.paused_by_rule.clear();
-    activity.stamp = activity.stamp.wrapping_add(1);
 }
 
-fn clear_heartbeat(activity: &mut record::Activity) {
+pub(super) fn clear_heartbeat(activity: &mut record::Activity) {
     activity.heartbeat_details = None;
     activity.last_heartbeat_time = None;
 }
@@ -353,16 +360,12 @@ fn next_attempt_time(activity: &record::Activity) -> UnixNanos {
     if activity.attempt <= 1 {
         return scheduled;
     }
-    let maximum = duration_nanos(policy.maximum_interval.as_ref());
-    let interval = match retry::exponential(policy, activity.attempt) {
-        interval if maximum != 0 && (interval <= 0 || interval > maximum) => maximum,
-        interval => interval,
-    };
+    let interval = retry::capped_exponential(policy, activity.attempt);
     if interval > 0 { nanos(ended).saturating_add(interval) } else { scheduled }
 }
 
 /// Returns the activity's current options.
-fn current_options(activity: &record::Activity) -> ActivityOptions {
+pub(super) fn current_options(activity: &record::Activity) -> ActivityOptions {
     ActivityOptions {
         task_queue: Some(TaskQueue { name: activity.task_queue.clone(), ..TaskQueue::default() }),
         schedule_to_close_timeout: activity.schedule_to_close_timeout,
@@ -375,7 +378,7 @@ fn current_options(activity: &record::Activity) -> ActivityOptions {
     }
 }
 
-fn set_options(activity: &mut record::Activity, options: ActivityOptions) {
+pub(super) fn set_options(activity: &mut record::Activity, options: ActivityOptions) {
     if let Some(queue) = options.task_queue {
         activity.task_queue = queue.name;
     }

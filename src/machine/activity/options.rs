@@ -14,7 +14,7 @@ use crate::context::Limits;
 use crate::validate;
 
 /// Returns the mask's paths, normalized to `lowerCamelCase`.
-pub(super) fn paths(mask: Option<&FieldMask>) -> BTreeSet<String> {
+pub(crate) fn paths(mask: Option<&FieldMask>) -> BTreeSet<String> {
     mask.map(|mask| mask.paths.iter().map(|path| lower_camel(path)).collect()).unwrap_or_default()
 }
 
@@ -92,7 +92,8 @@ pub(super) fn normalize(
     })
 }
 
-fn lower_camel(path: &str) -> String {
+/// Converts a path of a field mask to `lowerCamelCase`.
+pub(crate) fn lower_camel(path: &str) -> String {
     let mut camel = String::with_capacity(path.len());
     let mut upper = false;
     for c in path.chars() {

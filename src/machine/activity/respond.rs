@@ -4,7 +4,6 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{CancelActivity, CompleteActivity, FailActivity, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
-use bristlecone_proto::temporal::api::enums::v1::RetryState;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -13,16 +12,15 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondActivityTaskFailedResponse;
 
-use super::{FoundActivity, add_started_event, find, find_started, is_started, retry};
+use super::{FoundActivity, add_started_event, find, find_started, heartbeat, is_started, retry, standalone};
 use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::validate::{self, failure};
 use crate::{Step, reply};
 
-/// Completes an activity. A workflow's activity can be completed by id even if no worker has started it.
+/// Completes an activity. It can be completed by id even if no worker has started it.
 pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) -> Step {
     let by_id = input.activity.as_ref().is_some_and(|activity| activity.by_id);
-    let by_id = by_id && !draft.id().kind().is_standalone_activity();
     let fits = validate::payloads_fit(input.result.as_ref(), draft.ctx().limits);
     let found = if by_id && fits {
         find(&draft, input.activity.as_ref(), &input.identity)
@@ -34,6 +32,7 @@ pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) 
         Err(rejection) => return draft.reject(rejection),
     };
     draft.begin_transition(&run_id);
+    standalone::note_report(&mut draft, &run_id);
     if !fits {
         let failure = failure::server(failure::RESULT_TOO_LARGE, true);
         fail_attempt(&mut draft, &FoundActivity { run_id, activity }, Some(failure), &input.identity, None);
@@ -72,15 +71,11 @@ pub(crate) fn fail_activity(mut draft: Draft<'_>, input: &FailActivity) -> Step 
         Err(rejection) => return draft.reject(rejection),
     };
     draft.begin_transition(&found.run_id);
+    standalone::note_report(&mut draft, &found.run_id);
     let mut failures = Vec::new();
     if let Some(details) = &input.last_heartbeat_details {
         if validate::payloads_fit(Some(details), limits) {
-            let now = timestamp(draft.now());
-            let activities = &mut draft.run_mut(&found.run_id).activities;
-            if let Some(activity) = activities.get_mut(&found.activity.scheduled_event_id) {
-                activity.heartbeat_details = Some(details.clone());
-                activity.last_heartbeat_time = Some(now);
-            }
+            heartbeat::record(&mut draft, &found, Some(details.clone()));
         } else {
             failures.push(failure::server(failure::HEARTBEAT_TOO_LARGE, true));
         }
@@ -107,15 +102,13 @@ pub(crate) fn cancel_activity(mut draft: Draft<'_>, input: &CancelActivity) -> S
         return draft.finish(reply::done());
     }
     let FoundActivity { run_id, activity } = found;
-    if !activity.cancel_requested && draft.id().kind().is_standalone_activity() {
-        return draft.reject(reply::failed_precondition("invalid transition from Started"));
-    }
     if !activity.cancel_requested {
         return draft.reject(reply::invalid_argument(
             "unable to mark activity as canceled without activity being request canceled first",
         ));
     }
     draft.begin_transition(&run_id);
+    standalone::note_report(&mut draft, &run_id);
     add_started_event(&mut draft, &run_id, &activity, None);
     let attributes = ActivityTaskCanceledEventAttributes {
         details: input.details.clone(),
@@ -138,14 +131,7 @@ pub(super) fn fail_attempt(
     worker_version: Option<&WorkerVersionStamp>,
 ) {
     let FoundActivity { run_id, activity } = found;
-    // A standalone activity retries a reported failure only if it is an application failure.
-    let is_final = draft.id().kind().is_standalone_activity() && !is_application_failure(failure.as_ref());
-    let next = if is_final {
-        Err(RetryState::NonRetryableFailure)
-    } else {
-        retry::schedule_retry(draft, run_id, activity, failure.as_ref())
-    };
-    let Err(retry_state) = next else { return };
+    let Err(retry_state) = retry::schedule_retry(draft, run_id, activity, failure.as_ref()) else { return };
     add_started_event(draft, run_id, activity, worker_version);
     let attributes = ActivityTaskFailedEventAttributes {
         failure,

@@ -5,7 +5,7 @@ use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 
-use crate::activity::rules;
+use crate::activity::{rules, standalone};
 use crate::entity::draft::Draft;
 use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::validate::failure;
@@ -26,17 +26,43 @@ pub(super) fn schedule_retry(
     activity: &record::Activity,
     failure: Option<&Failure>,
 ) -> Result<(), RetryState> {
+    if draft.id().kind().is_standalone_activity() {
+        return retry_standalone(draft, run_id, activity, failure);
+    }
     let id = activity.scheduled_event_id;
     let rule = rules::matching_rule(draft, run_id, activity);
     // The API documents that a paused activity closes when its last attempt fails. Temporal's server instead keeps a
-    // workflow's activity paused, and so do we. Only standalone activities follow the API documentation.
-    let ignores_pause = draft.id().kind().is_standalone_activity() && is_last_attempt(activity);
-    match decide(activity, !ignores_pause && (activity.paused || rule.is_some()), failure, draft.now()) {
+    // workflow's activity paused, and so do we.
+    match decide(activity, activity.paused || rule.is_some(), failure, draft.now()) {
         Decision::Close(state) => return Err(state),
         Decision::Retry(interval) => next_attempt(draft, run_id, id, failure, interval),
     }
     if let Some(rule) = rule {
         rules::pause(draft, run_id, id, rule);
+    }
+    Ok(())
+}
+
+/// A pause does not affect whether or when a standalone activity is retried. A reset retries it after any failure.
+fn retry_standalone(
+    draft: &mut Draft<'_>,
+    run_id: &str,
+    activity: &record::Activity,
+    failure: Option<&Failure>,
+) -> Result<(), RetryState> {
+    let id = activity.scheduled_event_id;
+    if activity.reset_requested && !activity.cancel_requested && !is_schedule_timeout(failure) {
+        next_attempt(draft, run_id, id, failure, None);
+        standalone::apply_reset(draft, run_id, 0);
+        return Ok(());
+    }
+    // A requested delay of zero means the policy's interval.
+    let types = activity.retry_policy.as_ref().map_or(&[][..], |policy| &policy.non_retryable_error_types);
+    let has_zero_delay = retry::next_retry_delay(failure).is_some_and(|delay| delay <= 0);
+    let decisive = failure.filter(|_| !has_zero_delay || !retry::is_retryable(failure, types));
+    match decide(activity, false, decisive, draft.now()) {
+        Decision::Close(state) => return Err(state),
+        Decision::Retry(interval) => next_attempt(draft, run_id, id, failure, interval),
     }
     Ok(())
 }
@@ -72,14 +98,10 @@ fn next_attempt(
     let (now, limits) = (draft.now(), draft.ctx().limits);
     let run = draft.run_mut(run_id);
     let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
-    // A standalone activity has no history, so keep the full failure for `DescribeActivityExecution`.
-    activity.last_failure = match &mut run.head.standalone {
-        Some(standalone) => {
-            standalone.last_started_time = activity.started_time;
-            failure.cloned()
-        }
-        None => failure.map(|failure| failure::truncate_for_retry(failure, limits)),
-    };
+    if let Some(standalone) = &mut run.head.standalone {
+        standalone.last_started_time = activity.started_time;
+    }
+    activity.last_failure = failure.map(|failure| failure::truncate_for_retry(failure, limits));
     activity.attempt = activity.attempt.saturating_add(1);
     activity.stamp = activity.stamp.wrapping_add(1);
     activity.started_time = None;
@@ -98,12 +120,6 @@ fn next_attempt(
     if let Some(interval) = interval {
         activity.scheduled_time = Some(timestamp(now.saturating_add(interval)));
     }
-}
-
-/// Returns whether the retry policy allows no further attempt.
-fn is_last_attempt(activity: &record::Activity) -> bool {
-    let max_attempts = activity.retry_policy.as_ref().map_or(0, |policy| policy.maximum_attempts);
-    max_attempts > 0 && activity.attempt >= max_attempts
 }
 
 /// Returns the schedule-to-close deadline, if there is one.

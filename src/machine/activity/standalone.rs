@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! Each activity id is a separate entity. Each start creates a run with one pending activity and no workflow task. This
-//! lets standalone activities reuse the workflow code for attempts, timeouts, heartbeats, cancellation, operator
-//! commands, task rows, deadlines, visibility and retention. The differences are:
+//! lets standalone activities reuse the workflow code for attempts, timeouts, heartbeats, cancellation, task rows,
+//! deadlines, visibility and retention. The differences are:
 //!
 //! | Workflow activity | Standalone activity |
 //! |---|---|
@@ -16,14 +16,14 @@
 pub(crate) mod attach;
 mod describe;
 mod end;
+mod operator;
 mod outcome;
 
 use alloc::format;
 use alloc::string::{String, ToString};
 
-use bristlecone_proto::EntityKind;
-use bristlecone_proto::entity::{EntityId, Rejection, reply::Kind as ReplyKind};
-use bristlecone_proto::record;
+use bristlecone_proto::entity::{EntityId, Poll, Rejection, Reply, reply::Kind as ReplyKind};
+use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAttributes;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::enums::v1::{
@@ -36,19 +36,24 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
+use bristlecone_proto::{EntityKind, Feature, record};
 
+use super::start as attempt;
 use crate::callback::{self, Subject};
+use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::time::{duration_nanos, timestamp};
 use crate::validate;
-use crate::workflow::fold;
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::start::policy::start_request_id;
+use crate::workflow::{fold, routing};
 use crate::{Step, reply};
 
 pub(crate) use describe::describe;
+pub use describe::status;
 pub(crate) use end::{delete, request_cancel, terminate};
+pub(crate) use operator::{apply_reset, is_paused, pause, reset, unpause, update_options};
 pub(crate) use outcome::record_outcome;
 
 /// The `TemporalNamespaceDivision` value of standalone activities in the visibility index.
@@ -80,6 +85,35 @@ pub(crate) fn scheduled(run: &Run, activity: &record::Activity) -> ActivityTaskS
     }
 }
 
+/// Returns the run's activity, whether it is pending or closed.
+pub(crate) fn latest(run: &Run) -> Option<&record::Activity> {
+    let stored = run.head.standalone.as_deref()?;
+    run.activities.get(&SCHEDULED_EVENT_ID).or(stored.closed.as_ref())
+}
+
+/// Records the worker that has started an attempt, if the run is a standalone activity. The transition must have begun.
+pub(super) fn note_poll(draft: &mut Draft<'_>, run_id: &str, poll: &Poll) {
+    if let Some(stored) = stored_at_level_3(draft, run_id) {
+        stored.last_worker = poll.worker.as_deref().cloned();
+    }
+}
+
+/// Records the authenticated caller that reports on an attempt, if the run is a standalone activity. The transition
+/// must have begun.
+pub(super) fn note_report(draft: &mut Draft<'_>, run_id: &str) {
+    if let Some((principal, stored)) = draft.principal().zip(stored_at_level_3(draft, run_id)) {
+        stored.last_worker.get_or_insert_default().principal = Some(principal.clone());
+    }
+}
+
+/// Returns a standalone activity's state for a change to the fields that need [`Feature::Api164`].
+fn stored_at_level_3<'d>(draft: &'d mut Draft<'_>, run_id: &str) -> Option<&'d mut record::Standalone> {
+    if !draft.id().kind().is_standalone_activity() || !draft.ctx().has_feature(Feature::Api164) {
+        return None;
+    }
+    draft.run_mut(run_id).head.standalone.as_deref_mut()
+}
+
 fn activity_type(run: &Run) -> bristlecone_proto::temporal::api::common::v1::ActivityType {
     let name = run.started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default();
     bristlecone_proto::temporal::api::common::v1::ActivityType { name }
@@ -103,7 +137,8 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
     if let Some(record) = draft.record().filter(|record| !record.current_run_id.is_empty()) {
         let current = record.current_run_id.clone();
         if record.request_ids.contains_key(&request_id) {
-            return draft.unchanged(started(current, false));
+            let reply = eager_task(&draft, &current, &request_id).filter(|_| request.request_eager_execution);
+            return draft.unchanged(reply.unwrap_or_else(|| started(current, false)));
         }
         match decide(record, request) {
             Ok(false) => {
@@ -121,13 +156,49 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
         }
     }
     let run_id = draft.new_run_id();
-    draft.create_run(new_run(request, &command, &run_id, request_id));
+    request.request_eager_execution &= may_start_eagerly(&draft, request, &command);
+    draft.create_run(new_run(request, &command, &run_id, request_id.clone()));
     schedule(&mut draft, request, &command, &run_id);
-    draft.finish(started(run_id, true))
+    let principal = draft.principal();
+    if let Some(stored) = stored_at_level_3(&mut draft, &run_id) {
+        stored.started_by = principal.cloned();
+    }
+    if request.request_eager_execution {
+        let poll = Poll { request_id: request_id.clone(), identity: request.identity.clone(), ..Poll::default() };
+        attempt::mark_started(&mut draft, &run_id, SCHEDULED_EVENT_ID, &poll);
+        note_report(&mut draft, &run_id);
+    }
+    let reply = eager_task(&draft, &run_id, &request_id).unwrap_or_else(|| started(run_id, true));
+    draft.finish(reply)
 }
 
-fn started(run_id: String, started: bool) -> bristlecone_proto::entity::Reply {
-    reply::of(ReplyKind::StartStandalone(StartActivityExecutionResponse { run_id, started, link: None }))
+/// Returns whether the caller may run the first attempt. It must not bypass a delay, a limit or a deployment's routing.
+fn may_start_eagerly(
+    draft: &Draft<'_>,
+    request: &StartActivityExecutionRequest,
+    command: &ScheduleActivityTaskCommandAttributes,
+) -> bool {
+    let (ctx, queue) = (draft.ctx(), command.task_queue.as_ref().map_or("", |queue| &queue.name));
+    ctx.has_feature(Feature::Api164)
+        && ctx.limits.eager_activities
+        && duration_nanos(request.start_delay.as_ref()) == 0
+        && !ctx.namespaces.has_dispatch_limit(&draft.id().namespace_id, queue)
+        && routing::target(draft, TaskKind::Activity, queue, "").version.is_empty()
+}
+
+/// Returns the attempt that this request started eagerly, unless it has ended or a heartbeat shows that it arrived.
+fn eager_task(draft: &Draft<'_>, run_id: &str, request_id: &str) -> Option<Reply> {
+    let activity = draft.get(run_id)?.activities.get(&SCHEDULED_EVENT_ID)?;
+    if activity.request_id != request_id || activity.last_heartbeat_time.is_some() {
+        return None;
+    }
+    let task = attempt::started(draft, run_id, SCHEDULED_EVENT_ID, None)?;
+    Some(reply::of(ReplyKind::ActivityStarted(task.into())))
+}
+
+fn started(run_id: String, started: bool) -> Reply {
+    let response = StartActivityExecutionResponse { run_id, started, ..StartActivityExecutionResponse::default() };
+    reply::of(ReplyKind::StartStandalone(response.into()))
 }
 
 /// Applies the id conflict and reuse policies. Returns `true` to start a new run, and `false` to use the open one.
@@ -175,6 +246,8 @@ fn new_run(
         priority: request.priority.clone(),
         completion_callbacks: request.completion_callbacks.clone(),
         workflow_id: EntityKind::Activity.encode(&request.activity_id),
+        eager_execution_accepted: request.request_eager_execution,
+        propagated_nexus_serialization_context: request.propagated_nexus_serialization_context.clone(),
         ..WorkflowExecutionStartedEventAttributes::default()
     };
     NewRun {
@@ -244,7 +317,7 @@ fn validate_request(
         ..ScheduleActivityTaskCommandAttributes::default()
     };
     let command = validate::activity::complete(&command, 0, "", ctx.limits).map_err(invalid)?;
-    validate::duration(request.start_delay.as_ref())
+    request.start_delay = validate::duration(request.start_delay.as_ref())
         .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;
     check_length(&request.request_id, "request ID", ctx.limits.id_bytes_max)?;
     check_length(&request.identity, "identity", ctx.limits.id_bytes_max)?;
@@ -254,6 +327,7 @@ fn validate_request(
     validate::search_attributes::check(request.search_attributes.as_ref(), ctx).map_err(invalid)?;
     validate::search_attributes::check_size(request.search_attributes.as_ref(), ctx.limits).map_err(invalid)?;
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
+    validate::serialization_context(&mut request.propagated_nexus_serialization_context, ctx).map_err(invalid)?;
     callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Activity, ctx)?;
     if request.id_reuse_policy != request.id_reuse_policy() as i32 {
         return Err(reply::invalid_argument(format!("unsupported ID reuse policy: {}", request.id_reuse_policy)));
@@ -266,6 +340,12 @@ fn validate_request(
     if options.is_some_and(|options| options.attach_completion_callbacks && !options.attach_request_id) {
         return Err(reply::invalid_argument(
             "on_conflict_options: attach_completion_callbacks requires attach_request_id to be set",
+        ));
+    }
+    let has_nothing = request.completion_callbacks.is_empty() && request.links.is_empty();
+    if options.is_some_and(|options| options.attach_request_id && has_nothing) {
+        return Err(reply::invalid_argument(
+            "on_conflict_options: attach_request_id requires at least one completion callback or link",
         ));
     }
     Ok(command)
@@ -281,12 +361,18 @@ pub(crate) fn check_length(value: &str, what: &str, limit: usize) -> Result<(), 
 
 /// Validates the ids in a request and returns the id of the run that they refer to.
 fn find(draft: &Draft<'_>, activity_id: &str, run_id: &str) -> Result<String, Rejection> {
+    check_ids(activity_id, run_id, draft.ctx().limits)?;
+    draft.find_run(run_id)
+}
+
+/// Validates the ids in a request for an existing activity.
+pub(crate) fn check_ids(activity_id: &str, run_id: &str, limits: &Limits) -> Result<(), Rejection> {
     if activity_id.is_empty() {
         return Err(reply::invalid_argument("activity ID is required"));
     }
-    check_length(activity_id, "activity ID", draft.ctx().limits.id_bytes_max)?;
+    check_length(activity_id, "activity ID", limits.id_bytes_max)?;
     if !run_id.is_empty() && !crate::entity::ids::is_uuid(run_id) {
         return Err(reply::invalid_argument("invalid run id: must be a valid UUID"));
     }
-    draft.find_run(run_id)
+    Ok(())
 }

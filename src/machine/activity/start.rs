@@ -55,6 +55,7 @@ pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Ste
         return draft.finish(reply::rejected(routing::misrouted()));
     }
     mark_started(&mut draft, run_id, id, poll);
+    standalone::note_poll(&mut draft, run_id, poll);
     if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&id) {
         activity.permit = input.permit.clone().map(Into::into);
     }
@@ -144,6 +145,7 @@ pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStar
         return draft.unchanged(reply::done());
     };
     let (cancel_requested, identity) = (activity.cancel_requested, activity.identity.clone());
+    let is_reset = activity.reset_requested && draft.id().kind().is_standalone_activity();
     draft.begin_transition(run_id);
     if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&id) {
         activity.started_time = None;
@@ -156,11 +158,14 @@ pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStar
         // No worker has the attempt, so behave as if the cancellation had arrived before the start.
         super::cancel_not_started(&mut draft, run_id, id, &identity);
         draft.schedule_workflow_task(run_id);
+    } else if is_reset {
+        standalone::apply_reset(&mut draft, run_id, 0);
     }
     draft.finish(reply::done())
 }
 
-fn mark_started(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, poll: &Poll) {
+/// Gives the offered attempt to a poll. The transition must have begun.
+pub(super) fn mark_started(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, poll: &Poll) {
     let now = timestamp(draft.now());
     let Some(activity) = draft.run_mut(run_id).activities.get_mut(&scheduled_event_id) else { return };
     activity.started_time = Some(now);
@@ -193,7 +198,7 @@ pub(super) fn token(id: &EntityId, run_id: &str, activity: &record::Activity) ->
 }
 
 /// Builds the response for the worker that started the attempt.
-fn started(
+pub(super) fn started(
     draft: &Draft<'_>,
     run_id: &str,
     scheduled_event_id: i64,
@@ -219,5 +224,10 @@ fn started(
         workflow_type: run.started.workflow_type.clone().filter(|_| run.head.standalone.is_none()),
         workflow_namespace: id.namespace.clone(),
         scheduled,
+        serialization_context: run
+            .head
+            .standalone
+            .as_ref()
+            .and(run.started.propagated_nexus_serialization_context.clone()),
     })
 }

@@ -14,7 +14,7 @@ use prost_types::{Duration, Timestamp};
 use super::{add_started_event, is_started, retry};
 use crate::activity::rules;
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, duration_nanos, nanos};
+use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use crate::validate::failure;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,13 +74,19 @@ fn time_out(draft: &mut Draft<'_>, run_id: &str, activity: &record::Activity, ti
         Ok(()) => return,
         Err(state) => state,
     };
-    let out_of_time = retry_state == RetryState::Timeout && timeout_type != TimeoutType::ScheduleToStart;
-    // A standalone activity reports the plain timeout. Details of its attempts are available through describe.
-    let timeout = match is_standalone {
-        true => timeout,
-        false if out_of_time => with_last_attempt(retry_deadline_exceeded(), activity),
-        false => with_last_attempt(timeout, activity),
-    };
+    let out_of_time = retry_state == RetryState::Timeout
+        && timeout_type != TimeoutType::ScheduleToStart
+        && !(is_standalone && timeout_type == TimeoutType::ScheduleToClose);
+    let mut timeout = with_last_attempt(timeout, activity);
+    if out_of_time {
+        let of_attempt = core::mem::replace(&mut timeout, with_last_attempt(retry_deadline_exceeded(), activity));
+        timeout.source.clone_from(&of_attempt.source);
+        // A closed standalone activity still describes how its last attempt ended.
+        let now = timestamp(draft.now());
+        if is_standalone && let Some(closing) = draft.run_mut(run_id).activities.get_mut(&activity.scheduled_event_id) {
+            (closing.last_failure, closing.last_attempt_complete_time) = (Some(of_attempt), Some(now));
+        }
+    }
     add_started_event(draft, run_id, activity, None);
     let attributes = ActivityTaskTimedOutEventAttributes {
         failure: Some(timeout),
@@ -110,7 +116,7 @@ fn with_last_attempt(mut timeout: Failure, activity: &record::Activity) -> Failu
 /// If two deadlines are equal, the earlier entry in `events` wins. Ties occur for an eager activity, which is scheduled
 /// and started at the same instant. The timeouts that count from scheduling win, because they logically began first.
 fn next(activity: &record::Activity) -> Option<(UnixNanos, Timer)> {
-    if activity.paused {
+    if activity.paused && !activity.is_standalone_pause {
         return None;
     }
     let started = is_started(activity);
@@ -128,7 +134,7 @@ fn next(activity: &record::Activity) -> Option<(UnixNanos, Timer)> {
         events.into_iter().filter(|(applies, ..)| *applies).filter_map(|(_, from, timeout, timeout_type)| {
             Some((after(from?, timeout.as_ref())?, Timer::TimeOut(timeout_type)))
         });
-    let offer = scheduled.filter(|_| !started && !activity.offered).map(|at| (at, Timer::Offer));
+    let offer = scheduled.filter(|_| !started && !activity.offered && !activity.paused).map(|at| (at, Timer::Offer));
     timeouts.chain(offer).min_by_key(|(at, _)| *at)
 }
 
@@ -141,7 +147,7 @@ fn after(from: UnixNanos, timeout: Option<&Duration>) -> Option<UnixNanos> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::{duration, timestamp};
+    use crate::time::duration;
 
     const SECOND: i64 = 1_000_000_000;
 

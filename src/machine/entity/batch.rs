@@ -7,6 +7,7 @@
 //! workflow. The list is written in the same step as the change.
 
 use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
 
 use crate::dispatch::decide;
 use crate::entity::draft::Draft;
@@ -18,7 +19,7 @@ const JOBS_MAX: usize = 16;
 /// Applies an operation of a batch job, or rejects it with `ALREADY_EXISTS` if the job has changed this workflow.
 pub(crate) fn once(mut draft: Draft<'_>, job: u64, kind: &Kind) -> Step {
     // Deletions need no deduplication: a job deletes one run at a time, and deleting a run is idempotent.
-    if matches!(kind, Kind::Delete(_) | Kind::DeleteStandalone(_)) || draft.record().is_none() {
+    if matches!(kind, Kind::Delete(_) | Kind::DeleteStandalone(_) | Kind::DeleteNexus(_)) || draft.record().is_none() {
         return decide(draft, kind);
     }
     if draft.record().is_some_and(|record| record.batch_jobs.contains(&job)) {
@@ -37,5 +38,15 @@ pub(crate) fn once(mut draft: Draft<'_>, job: u64, kind: &Kind) -> Step {
         jobs.remove(0);
     }
     jobs.push(job);
-    decide(draft, kind)
+    let mut step = decide(draft, kind);
+    // A standalone execution rejects these if it has closed or is being canceled already, which is what the job wants.
+    let ends = matches!(
+        kind,
+        Kind::CancelStandalone(_) | Kind::TerminateStandalone(_) | Kind::CancelNexus(_) | Kind::TerminateNexus(_)
+    );
+    if ends && matches!(&step.reply.kind, Some(ReplyKind::Rejected(it)) if it.code == reply::code::FAILED_PRECONDITION)
+    {
+        step.reply = reply::done();
+    }
+    step
 }

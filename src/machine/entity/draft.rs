@@ -143,6 +143,11 @@ impl<'a> Draft<'a> {
         self.time_offset = offset;
     }
 
+    /// Returns the authenticated client that caused the step, if its namespace records that.
+    pub fn principal(&self) -> Option<&'a Principal> {
+        self.principal
+    }
+
     /// Returns the entity's id.
     pub fn id(&self) -> &EntityId {
         &self.entity.id

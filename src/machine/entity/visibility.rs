@@ -4,6 +4,7 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
+use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::{EntityKind, record};
 
 use crate::activity::standalone;
@@ -26,7 +27,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
         run_id: run.id.clone(),
         workflow_type: started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default(),
         task_queue: task_queue(run),
-        status: run.head.status,
+        status: if standalone::is_paused(run) { WorkflowExecutionStatus::Paused.into() } else { run.head.status },
         start_time: Some(timestamp(run.start_time)),
         execution_time: Some(timestamp(run.start_time.saturating_add(backoff))),
         close_time: run.head.close_time,
@@ -46,8 +47,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
 
 /// Returns the run's task queue. A standalone activity's queue may have changed since it was started.
 fn task_queue(run: &Run) -> String {
-    let pending = run.activities.iter().next().map(|(_, pending)| pending);
-    match run.head.standalone.as_deref().and_then(|known| pending.or(known.closed.as_ref())) {
+    match standalone::latest(run) {
         Some(activity) => activity.task_queue.clone(),
         None => run.started.task_queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
     }

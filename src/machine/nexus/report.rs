@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
 use bristlecone_proto::entity::{CompleteNexusOperation, NexusCallResult, Rejection};
 use bristlecone_proto::record::{CallState, NexusOperation};
@@ -110,6 +111,9 @@ fn check_sizes(input: &CompleteNexusOperation, limits: &Limits) -> Result<(), Re
 /// Returns the open run, and its operation that the completion is for.
 fn find(draft: &Draft<'_>, input: &CompleteNexusOperation) -> Result<(String, NexusOperation), Rejection> {
     let run = draft.entity().current().filter(|run| run.is_running());
+    if run.is_none() && draft.id().kind() == EntityKind::Workflow {
+        return Err(reply::workflow_completed());
+    }
     let found = run.and_then(|run| Some((run, run.nexus_operations.get(&input.scheduled_event_id)?)));
     match found {
         Some((run, operation)) if operation.request_id == input.request_id => Ok((run.id.clone(), operation.clone())),

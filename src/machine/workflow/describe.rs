@@ -142,6 +142,7 @@ fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedI
         reset_run_id: run.head.reset_run_id.clone(),
         request_id_infos,
         pause_info: run.head.pause.clone(),
+        propagated_nexus_serialization_context: run.started.propagated_nexus_serialization_context.clone(),
         time_skipping_info: time_skipping::describe(run, ctx),
     }
 }

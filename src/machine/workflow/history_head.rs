@@ -37,6 +37,7 @@ fn end(run: &Run, with_virtual_events: bool) -> HistoryEnd {
         last_batch_id: run.head.last_batch_id,
         running: run.is_running(),
         virtual_events: if with_virtual_events { virtual_events(run) } else { Vec::new() },
+        serialization_context: run.started.propagated_nexus_serialization_context.clone().map(Into::into),
         ..HistoryEnd::default()
     }
 }

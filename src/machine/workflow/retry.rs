@@ -77,6 +77,15 @@ fn contains(types: &[String], wanted: &str) -> bool {
     types.iter().any(|listed| listed == wanted)
 }
 
+/// Returns [`exponential`], or the policy's maximum interval if that is shorter.
+pub(crate) fn capped_exponential(policy: &RetryPolicy, attempt: i32) -> i64 {
+    let maximum = duration_nanos(policy.maximum_interval.as_ref());
+    match exponential(policy, attempt) {
+        interval if maximum != 0 && (interval <= 0 || interval > maximum) => maximum,
+        interval => interval,
+    }
+}
+
 /// Returns `initial × coefficient^(attempt − 1)` in nanoseconds, or 0 on overflow.
 pub(crate) fn exponential(policy: &RetryPolicy, attempt: i32) -> i64 {
     const OVERFLOW_NANOS: f64 = 9.2e18;

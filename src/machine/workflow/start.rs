@@ -176,6 +176,7 @@ pub(crate) fn new_run(
         versioning_override: request.versioning_override.as_ref().and_then(options::for_event),
         priority: request.priority,
         eager_execution_accepted: eager,
+        propagated_nexus_serialization_context: request.propagated_nexus_serialization_context,
         time_skipping_config: request.time_skipping_config,
         ..WorkflowExecutionStartedEventAttributes::default()
     };

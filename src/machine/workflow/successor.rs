@@ -162,6 +162,7 @@ fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutio
         first_execution_run_id: started.first_execution_run_id.clone(),
         continued_execution_run_id: run.id.clone(),
         original_execution_run_id: new_run_id.to_string(),
+        propagated_nexus_serialization_context: started.propagated_nexus_serialization_context.clone(),
         prev_auto_reset_points: reset_points(draft, run),
         ..WorkflowExecutionStartedEventAttributes::default()
     }

@@ -63,16 +63,22 @@ pub(crate) fn poll(draft: Draft<'_>, request: &PollWorkflowExecutionUpdateReques
 
 /// Returns the update's status, or `None` if the run has no such update or closed before accepting it.
 pub(crate) fn status(run: &Run, update_id: &str) -> Option<UpdateStatus> {
+    let admitted = run.admitted.iter().find(|update| update.id == update_id);
+    let stored = run.updates.get(&update_id.to_string());
     let status = |stage: Stage| UpdateStatus {
         run_id: run.id.clone(),
         update_id: update_id.to_string(),
         stage: stage.into(),
+        serialization_context: match admitted {
+            Some(update) => update.request.propagated_nexus_serialization_context.clone().map(Into::into),
+            None => stored.and_then(|update| update.serialization_context.clone()),
+        },
         ..UpdateStatus::default()
     };
-    if run.admitted.iter().any(|update| update.id == update_id) {
+    if admitted.is_some() {
         return Some(status(Stage::Admitted));
     }
-    let update = run.updates.get(&update_id.to_string())?;
+    let update = stored?;
     Some(if update.completed_event_id != 0 {
         UpdateStatus { completed_event_id: update.completed_event_id, ..status(Stage::Completed) }
     } else if run.is_running() {

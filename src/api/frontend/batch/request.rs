@@ -50,13 +50,35 @@ pub fn target_kind(operation: Option<&Operation>) -> EntityKind {
             | Operation::CancelActivitiesOperation(_)
             | Operation::DeleteActivitiesOperation(_),
         ) => EntityKind::Activity,
+        Some(
+            Operation::TerminateNexusOperationsOperation(_)
+            | Operation::CancelNexusOperationsOperation(_)
+            | Operation::DeleteNexusOperationsOperation(_),
+        ) => EntityKind::NexusOperation,
         _ => EntityKind::Workflow,
     }
 }
 
 /// Returns whether the operation deletes executions.
 pub fn deletes(operation: Option<&Operation>) -> bool {
-    matches!(operation, Some(Operation::DeletionOperation(_) | Operation::DeleteActivitiesOperation(_)))
+    matches!(
+        operation,
+        Some(
+            Operation::DeletionOperation(_)
+                | Operation::DeleteActivitiesOperation(_)
+                | Operation::DeleteNexusOperationsOperation(_)
+        )
+    )
+}
+
+/// Returns the type of the executions that an operation of this type acts on.
+pub fn execution_type(operation: BatchOperationType) -> ExecutionType {
+    use BatchOperationType as T;
+    match operation {
+        T::TerminateActivity | T::CancelActivity | T::DeleteActivity => ExecutionType::Activity,
+        T::TerminateNexusOperation | T::CancelNexusOperation | T::DeleteNexusOperation => ExecutionType::NexusOperation,
+        _ => ExecutionType::Workflow,
+    }
 }
 
 /// Moves `target_executions` into the older `executions`, which every version's jobs read.
@@ -70,8 +92,7 @@ fn check_targets(request: &StartBatchOperationRequest, operation: &Operation) ->
     if has_others && !request.target_executions.is_empty() {
         return Err(invalid_argument("visibility query, executions, and target executions are mutually exclusive"));
     }
-    let is_of_activities = target_kind(Some(operation)) == EntityKind::Activity;
-    let expected = if is_of_activities { ExecutionType::Activity } else { ExecutionType::Workflow };
+    let expected = execution_type(operation_type(operation));
     match request.target_executions.iter().enumerate().find(|(_, target)| target.r#type() != expected) {
         Some((index, target)) => Err(invalid_argument(format!(
             "target_executions[{index}] has type {:?}, but operation {:?} requires {expected:?}",
@@ -158,6 +179,9 @@ pub fn operation_type(operation: &Operation) -> BatchOperationType {
         Operation::TerminateActivitiesOperation(_) => T::TerminateActivity,
         Operation::CancelActivitiesOperation(_) => T::CancelActivity,
         Operation::DeleteActivitiesOperation(_) => T::DeleteActivity,
+        Operation::TerminateNexusOperationsOperation(_) => T::TerminateNexusOperation,
+        Operation::CancelNexusOperationsOperation(_) => T::CancelNexusOperation,
+        Operation::DeleteNexusOperationsOperation(_) => T::DeleteNexusOperation,
     }
 }
 
@@ -175,13 +199,15 @@ pub fn identity(operation: &Operation) -> &str {
         Operation::UpdateActivityOptionsOperation(operation) => &operation.identity,
         Operation::TerminateActivitiesOperation(operation) => &operation.identity,
         Operation::CancelActivitiesOperation(operation) => &operation.identity,
-        Operation::DeleteActivitiesOperation(_) => "",
+        Operation::TerminateNexusOperationsOperation(operation) => &operation.identity,
+        Operation::CancelNexusOperationsOperation(operation) => &operation.identity,
+        Operation::DeleteActivitiesOperation(_) | Operation::DeleteNexusOperationsOperation(_) => "",
     }
 }
 
 /// Returns the filter that selects a job's executions, or `None` if the job lists them explicitly.
 ///
-/// Except for deletes and resets, the filter matches only running executions. For unpausing activities, it also
+/// Except for deletes and resets, the filter matches only open executions. For unpausing activities, it also
 /// requires a paused activity. `custom` holds the namespace's search attributes.
 ///
 /// # Errors
@@ -200,7 +226,10 @@ pub fn filter(
     }
     let mut filter = match target_kind(request.operation.as_ref()) {
         EntityKind::Activity => Filter::parse_for(Standalone::Activities, &request.visibility_query, custom)?,
-        _ => Filter::parse(&request.visibility_query, custom)?,
+        EntityKind::NexusOperation => {
+            Filter::parse_for(Standalone::NexusOperations, &request.visibility_query, custom)?
+        }
+        EntityKind::Workflow | EntityKind::Schedule => Filter::parse(&request.visibility_query, custom)?,
     };
     if filter.group_by_status {
         return Err(FilterError::NotSupported("'GROUP BY' clause".into()));
@@ -214,13 +243,12 @@ pub fn filter(
             };
             filter = filter.and("TemporalPauseInfo", paused);
         }
-        Some(
-            Operation::DeletionOperation(_) | Operation::DeleteActivitiesOperation(_) | Operation::ResetOperation(_),
-        )
-        | None => return Ok(Some(filter)),
+        Some(Operation::ResetOperation(_)) | None => return Ok(Some(filter)),
+        operation if deletes(operation.as_ref()) => return Ok(Some(filter)),
         Some(_) => {}
     }
-    Ok(Some(filter.and("ExecutionStatus", Check::Equal(Value::Status(WorkflowExecutionStatus::Running)))))
+    let open = [WorkflowExecutionStatus::Running, WorkflowExecutionStatus::Paused].map(Value::Status);
+    Ok(Some(filter.and("ExecutionStatus", Check::any_of(open.into()))))
 }
 
 /// Returns an `UNKNOWN` rejection, for the validation errors that have no specific code.
@@ -285,9 +313,10 @@ mod tests {
             let filter = filter(&request, &BTreeMap::new()).map_err(|error| error.to_string())?;
             Ok::<_, String>(filter.map(|filter| filter.to_string()).unwrap_or_default())
         };
+        let open = "ExecutionStatus IN ('Running', 'Paused')";
         let asked = "NOT TemporalNamespaceDivision IS NOT NULL AND WorkflowType = 'T'";
         for query in ["WorkflowType='T'", "WorkflowType='T' ORDER BY StartTime;", "WorkflowType='T' -- all of them"] {
-            assert_eq!(of(query, terminate()), Ok(format!("ExecutionStatus = 'Running' AND ({asked})")));
+            assert_eq!(of(query, terminate()), Ok(format!("{open} AND ({asked})")));
         }
         let delete = Operation::DeletionOperation(BatchOperationDeletion::default());
         assert_eq!(of("WorkflowType='T'", delete), Ok(asked.into()));
@@ -295,9 +324,7 @@ mod tests {
         let unpause = BatchOperationUnpauseActivities { activity, ..BatchOperationUnpauseActivities::default() };
         assert_eq!(
             of("WorkflowType='T'", Operation::UnpauseActivitiesOperation(unpause)),
-            Ok(format!(
-                "ExecutionStatus = 'Running' AND (TemporalPauseInfo = 'property:activityType=it''s' AND ({asked}))"
-            ))
+            Ok(format!("{open} AND (TemporalPauseInfo = 'property:activityType=it''s' AND ({asked}))"))
         );
         assert_eq!(of("", terminate()), Ok(String::new()));
         for query in [" ", "/* none */", "GROUP BY ExecutionStatus"] {

@@ -5,8 +5,8 @@ use bristlecone_proto::temporal::api::common::v1::{
     Execution, Memo, Payload, Payloads, Priority, SearchAttributes, WorkflowType,
 };
 use bristlecone_proto::temporal::api::enums::v1::{
-    BatchOperationState, BatchOperationType, ExecutionType, WorkflowExecutionStatus as Status,
-    WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
+    BatchOperationState, BatchOperationType, WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy,
+    WorkflowIdReusePolicy,
 };
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use prost::{Message, Name};
 
 use super::progress::{Progress, Stats, json, payloads, read, read_one};
-use super::request::{identity, operation_type};
+use super::request::{execution_type, identity, operation_type};
 
 /// Visibility query for a namespace's running jobs.
 pub const OPEN_JOBS: &str = "TemporalNamespaceDivision = 'TemporalBatcher' AND ExecutionStatus = 'Running'";
@@ -106,11 +106,7 @@ pub fn describe_job(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatc
         (total, progress.success_count, progress.error_count)
     };
     let operation_type = kind(&text(memo.get(TYPE_MEMO)));
-    let is_of_activities = matches!(
-        operation_type,
-        BatchOperationType::TerminateActivity | BatchOperationType::CancelActivity | BatchOperationType::DeleteActivity
-    );
-    let r#type = if is_of_activities { ExecutionType::Activity } else { ExecutionType::Workflow }.into();
+    let r#type = execution_type(operation_type).into();
     let listed: Vec<(String, String)> = read_one(memo.get(EXECUTIONS_MEMO)).unwrap_or_default();
     DescribeBatchOperationResponse {
         operation_type: operation_type.into(),
@@ -142,7 +138,7 @@ pub fn state(status: i32) -> BatchOperationState {
     }
 }
 
-const NAMES: [(BatchOperationType, &str); 12] = [
+const NAMES: [(BatchOperationType, &str); 15] = [
     (BatchOperationType::Terminate, "terminate"),
     (BatchOperationType::Cancel, "cancel"),
     (BatchOperationType::Signal, "signal"),
@@ -155,6 +151,9 @@ const NAMES: [(BatchOperationType, &str); 12] = [
     (BatchOperationType::TerminateActivity, "terminate_activities"),
     (BatchOperationType::CancelActivity, "cancel_activities"),
     (BatchOperationType::DeleteActivity, "delete_activities"),
+    (BatchOperationType::TerminateNexusOperation, "terminate_nexus_operations"),
+    (BatchOperationType::CancelNexusOperation, "cancel_nexus_operations"),
+    (BatchOperationType::DeleteNexusOperation, "delete_nexus_operations"),
 ];
 
 fn name(kind: BatchOperationType) -> &'static str {

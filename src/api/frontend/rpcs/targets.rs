@@ -128,10 +128,22 @@ pub(super) fn batch<'a>(request: &'a StartBatchOperationRequest, _: &Tokens) -> 
     #[expect(deprecated, reason = "older clients send only this field")]
     let StartBatchOperationRequest { job_id, visibility_query, executions, target_executions, .. } = request;
     let operation = match &request.operation {
-        Some(Operation::TerminationOperation(_)) => "terminate",
-        Some(Operation::DeletionOperation(_)) => "delete",
+        Some(
+            Operation::TerminationOperation(_)
+            | Operation::TerminateActivitiesOperation(_)
+            | Operation::TerminateNexusOperationsOperation(_),
+        ) => "terminate",
+        Some(
+            Operation::DeletionOperation(_)
+            | Operation::DeleteActivitiesOperation(_)
+            | Operation::DeleteNexusOperationsOperation(_),
+        ) => "delete",
         Some(Operation::ResetOperation(_)) => "reset",
-        Some(Operation::CancellationOperation(_)) => "cancel",
+        Some(
+            Operation::CancellationOperation(_)
+            | Operation::CancelActivitiesOperation(_)
+            | Operation::CancelNexusOperationsOperation(_),
+        ) => "cancel",
         Some(Operation::SignalOperation(_)) => "signal",
         Some(_) | None => "other",
     };

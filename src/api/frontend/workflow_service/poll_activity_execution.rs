@@ -3,7 +3,8 @@
 use bristlecone_machine::reply::code;
 use bristlecone_proto::temporal::api::activity::v1::{ActivityExecutionOutcome, activity_execution_outcome::Value};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    DescribeActivityExecutionRequest, PollActivityExecutionRequest, PollActivityExecutionResponse,
+    DescribeActivityExecutionRequest, DescribeActivityExecutionResponse, PollActivityExecutionRequest,
+    PollActivityExecutionResponse,
 };
 
 use crate::frontend::{Call, Frontend, Result, standalone};
@@ -23,7 +24,7 @@ pub async fn handle(
     // This validates the request and resolves an empty run id to the current run.
     let now = frontend.describe_standalone(&entity, describe.clone(), call.work_deadline()).await?;
     if now.outcome.is_some() {
-        return Ok(PollActivityExecutionResponse { run_id: now.run_id, outcome: now.outcome });
+        return Ok(response(now));
     }
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let end = match frontend.await_change(&entity, &now.run_id, i64::MAX, &call).await {
@@ -35,7 +36,17 @@ pub async fn handle(
     }
     describe.run_id = now.run_id;
     let closed = frontend.describe_standalone(&entity, describe, call.work_deadline()).await?;
-    Ok(PollActivityExecutionResponse { run_id: closed.run_id, outcome: closed.outcome })
+    Ok(response(closed))
+}
+
+fn response(closed: DescribeActivityExecutionResponse) -> PollActivityExecutionResponse {
+    PollActivityExecutionResponse {
+        run_id: closed.run_id,
+        outcome: closed.outcome,
+        propagated_nexus_serialization_context: closed
+            .info
+            .and_then(|info| info.propagated_nexus_serialization_context),
+    }
 }
 
 /// Returns the response for a caller whose activity was deleted while it waited.
@@ -43,5 +54,5 @@ fn deleted(run_id: String) -> PollActivityExecutionResponse {
     let failure = standalone::deleted("Delete activity execution");
     let outcome =
         ActivityExecutionOutcome { value: Some(Value::Failure(failure)), ..ActivityExecutionOutcome::default() };
-    PollActivityExecutionResponse { run_id, outcome: Some(outcome) }
+    PollActivityExecutionResponse { run_id, outcome: Some(outcome), ..PollActivityExecutionResponse::default() }
 }

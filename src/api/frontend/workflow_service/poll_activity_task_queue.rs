@@ -2,12 +2,16 @@
 
 use bristlecone_base::config::TaskType;
 use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::record::ActivityWorker;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueRequest, PollActivityTaskQueueResponse,
 };
 
 use crate::frontend::poll::PollFields;
 use crate::frontend::{Call, Frontend, Result};
+
+/// The longest name or version of an SDK that a standalone activity records.
+const SDK_CHARS_MAX: usize = 64;
 
 pub async fn handle(
     frontend: Frontend,
@@ -29,6 +33,10 @@ pub async fn handle(
         },
     )?;
     waiting.poll.control_queue = control_queue;
+    // Brokers keep the poll, and a client chooses its headers.
+    let short = |text: &str| text.chars().take(SDK_CHARS_MAX).collect();
+    let (sdk_name, sdk_version) = (short(&call.client_name), short(&call.client_version));
+    waiting.poll.worker = Some(ActivityWorker { sdk_name, sdk_version, principal: None }.into());
     frontend.register_poller(&waiting, TaskKind::Activity).await?;
     let task = frontend.dispatcher().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())

@@ -3,6 +3,7 @@
 use bristlecone_machine::nexus::standalone::DELETE_REASON;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::{NexusOperationWaitStage as Stage, PendingNexusOperationState};
+use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
 use bristlecone_proto::temporal::api::workflowservice::v1::describe_nexus_operation_execution_response as described;
 use bristlecone_proto::temporal::api::workflowservice::v1::poll_nexus_operation_execution_response::Outcome;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -62,6 +63,11 @@ fn response_at(
         run_id: now.run_id,
         wait_stage: reached.into(),
         operation_token: info.operation_token,
+        propagated_nexus_serialization_context: Some(PropagatedSerializationContext {
+            endpoint: info.endpoint,
+            service: info.service,
+            operation: info.operation,
+        }),
         outcome: now.outcome.map(|outcome| match outcome {
             described::Outcome::Result(result) => Outcome::Result(result),
             described::Outcome::Failure(failure) => Outcome::Failure(failure),
@@ -74,7 +80,7 @@ fn deleted(run_id: String) -> PollNexusOperationExecutionResponse {
     PollNexusOperationExecutionResponse {
         run_id,
         wait_stage: Stage::Closed.into(),
-        operation_token: String::new(),
         outcome: Some(Outcome::Failure(standalone::deleted(DELETE_REASON))),
+        ..PollNexusOperationExecutionResponse::default()
     }
 }

@@ -1,20 +1,29 @@
 //! `ResetActivityExecution` restarts the attempt count of a workflow's activity or a standalone activity.
 
+use bristlecone_machine::validate::activity_command::ActivityCommand;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetActivityExecutionRequest, ResetActivityExecutionResponse, ResetActivityRequest, reset_activity_request,
 };
 
+use crate::frontend::activities::CommandTarget;
 use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
-    request: ResetActivityExecutionRequest,
+    mut request: ResetActivityExecutionRequest,
 ) -> Result<ResetActivityExecutionResponse> {
-    let (entity, execution) =
-        frontend.resolve_activity(&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id)?;
+    frontend.fill_id(&mut request.request_id);
+    let ResetActivityExecutionRequest { namespace, workflow_id, activity_id, run_id, request_id, identity, .. } =
+        &request;
+    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason: "", jitter: request.jitter };
+    let CommandTarget { entity, execution } = frontend.command_target(namespace, workflow_id, command)?;
+    if execution.is_none() {
+        frontend.router().call(&entity, request, call.work_deadline()).await?;
+        return Ok(ResetActivityExecutionResponse {});
+    }
     let translated = ResetActivityRequest {
-        execution: Some(execution),
+        execution,
         activity: Some(reset_activity_request::Activity::Id(request.activity_id)),
         identity: request.identity,
         keep_paused: request.keep_paused,

@@ -1,20 +1,37 @@
 //! `UnpauseActivityExecution` resumes a workflow's paused activity or a paused standalone activity.
 
+use bristlecone_machine::validate::activity_command::ActivityCommand;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UnpauseActivityExecutionRequest, UnpauseActivityExecutionResponse, UnpauseActivityRequest, unpause_activity_request,
 };
 
+use crate::frontend::activities::CommandTarget;
 use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
-    request: UnpauseActivityExecutionRequest,
+    mut request: UnpauseActivityExecutionRequest,
 ) -> Result<UnpauseActivityExecutionResponse> {
-    let (entity, execution) =
-        frontend.resolve_activity(&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id)?;
+    frontend.fill_id(&mut request.request_id);
+    let UnpauseActivityExecutionRequest {
+        namespace,
+        workflow_id,
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        ..
+    } = &request;
+    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason, jitter: request.jitter };
+    let CommandTarget { entity, execution } = frontend.command_target(namespace, workflow_id, command)?;
+    if execution.is_none() {
+        frontend.router().call(&entity, request, call.work_deadline()).await?;
+        return Ok(UnpauseActivityExecutionResponse {});
+    }
     let translated = UnpauseActivityRequest {
-        execution: Some(execution),
+        execution,
         activity: Some(unpause_activity_request::Activity::Id(request.activity_id)),
         identity: request.identity,
         jitter: request.jitter,

@@ -1,21 +1,32 @@
 //! `UpdateActivityExecutionOptions` changes the options of a workflow's activity or a standalone activity.
 
+use bristlecone_machine::validate::activity_command::{ActivityCommand, check_options};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateActivityExecutionOptionsRequest, UpdateActivityExecutionOptionsResponse, UpdateActivityOptionsRequest,
     update_activity_options_request,
 };
 
+use crate::frontend::activities::CommandTarget;
 use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
-    request: UpdateActivityExecutionOptionsRequest,
+    mut request: UpdateActivityExecutionOptionsRequest,
 ) -> Result<UpdateActivityExecutionOptionsResponse> {
-    let (entity, execution) =
-        frontend.resolve_activity(&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id)?;
+    frontend.fill_id(&mut request.request_id);
+    let UpdateActivityExecutionOptionsRequest {
+        namespace, workflow_id, activity_id, run_id, request_id, identity, ..
+    } = &request;
+    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason: "", jitter: None };
+    let CommandTarget { entity, execution } = frontend.command_target(namespace, workflow_id, command)?;
+    check_options(&mut request, &frontend.settings_of(&request.namespace).core)?;
+    if execution.is_none() {
+        let response = frontend.router().call(&entity, request, call.work_deadline()).await?;
+        return Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options });
+    }
     let translated = UpdateActivityOptionsRequest {
-        execution: Some(execution),
+        execution,
         activity: Some(update_activity_options_request::Activity::Id(request.activity_id)),
         identity: request.identity,
         activity_options: request.activity_options,

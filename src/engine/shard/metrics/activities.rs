@@ -72,7 +72,7 @@ pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>, seri
                 }
                 None
             }
-            (Some(after), _) if after.attempt <= activity.attempt => None,
+            (Some(after), _) if after.last_attempt_complete_time == activity.last_attempt_complete_time => None,
             (Some(_), Some(Kind::FailActivity(_))) => Some(Outcome::Failed),
             (Some(after), Some(Kind::Wake(_))) => Some(timed_out(after.last_failure.as_ref())),
             (Some(_), _) => None,

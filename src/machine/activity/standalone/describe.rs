@@ -7,18 +7,19 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::{
     ActivityExecutionInfo, ActivityExecutionOutcome, CallbackInfo, activity_execution_outcome::Value, callback_info,
 };
+use bristlecone_proto::temporal::api::common::v1::{Principal, ResolvedPrincipal};
 use bristlecone_proto::temporal::api::enums::v1::{
     ActivityExecutionStatus, PendingActivityState, WorkflowExecutionStatus as Status,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse,
 };
-use prost_types::Timestamp;
+use prost::Message;
 
-use super::{SCHEDULED_EVENT_ID, activity_type, attach, find};
+use super::{SCHEDULED_EVENT_ID, activity_type, attach, find, is_paused, latest};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::time::{duration, duration_nanos, nanos, timestamp};
+use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::describe::activity_state;
 use crate::{Step, activity, reply};
 
@@ -31,7 +32,7 @@ pub(crate) fn describe(draft: Draft<'_>, request: &DescribeActivityExecutionRequ
     let run = draft.run(&run_id);
     let response = DescribeActivityExecutionResponse {
         run_id: run_id.clone(),
-        info: Some(info(draft.id(), run)),
+        info: Some(info(draft.id(), run, request, draft.now())),
         input: run.started.input.clone().filter(|_| request.include_input),
         outcome: outcome(run).filter(|_| request.include_outcome),
         callbacks: callbacks(&draft, &run_id),
@@ -58,12 +59,17 @@ fn outcome(run: &Run) -> Option<ActivityExecutionOutcome> {
     Some(ActivityExecutionOutcome { value: Some(value), retry_state: stored.retry_state })
 }
 
-fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
+fn info(
+    entity: &EntityId,
+    run: &Run,
+    request: &DescribeActivityExecutionRequest,
+    now: UnixNanos,
+) -> ActivityExecutionInfo {
     let empty = record::Standalone::default();
     let stored = run.head.standalone.as_deref().unwrap_or(&empty);
     let pending = run.activities.get(&SCHEDULED_EVENT_ID);
     let missing = record::Activity::default();
-    let activity = pending.or(stored.closed.as_ref()).unwrap_or(&missing);
+    let activity = latest(run).unwrap_or(&missing);
     let started = activity::is_started(activity);
     let first = activity.first_scheduled_time.as_ref().map_or(run.start_time, nanos);
     let to_close = duration_nanos(activity.schedule_to_close_timeout.as_ref());
@@ -73,11 +79,14 @@ fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
         Some(pending) => activity_state(pending, started),
         None => PendingActivityState::Unspecified,
     };
+    let next_attempt = activity.scheduled_time.filter(|at| state == PendingActivityState::Scheduled && nanos(at) > now);
+    let last_worker = stored.last_worker.clone().unwrap_or_default();
+    let own_bytes = run.started.encoded_len() + run.head.encoded_len();
     ActivityExecutionInfo {
         activity_id: entity.business_id().into(),
         run_id: run.id.clone(),
         activity_type: Some(activity_type(run)),
-        status: status(run.head.status()).into(),
+        status: status(if is_paused(run) { Status::Paused } else { run.head.status() }).into(),
         run_state: state.into(),
         task_queue: activity.task_queue.clone(),
         schedule_to_close_timeout: activity.schedule_to_close_timeout,
@@ -85,7 +94,7 @@ fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
         start_to_close_timeout: activity.start_to_close_timeout,
         heartbeat_timeout: activity.heartbeat_timeout,
         retry_policy: activity.retry_policy.clone(),
-        heartbeat_details: activity.heartbeat_details.clone(),
+        heartbeat_details: activity.heartbeat_details.clone().filter(|_| request.include_heartbeat_details),
         last_heartbeat_time: activity.last_heartbeat_time,
         last_started_time: activity.started_time.or(stored.last_started_time),
         attempt: activity.attempt.max(1),
@@ -93,11 +102,11 @@ fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
         schedule_time: Some(timestamp(run.start_time)),
         expiration_time: (to_close > 0).then(|| timestamp(first.saturating_add(to_close))),
         close_time: close.copied(),
-        last_failure: activity.last_failure.clone(),
+        last_failure: activity.last_failure.clone().filter(|_| request.include_last_failure),
         last_worker_identity: worker.clone(),
-        current_retry_interval: activity.current_retry_interval,
+        current_retry_interval: next_attempt.and(activity.current_retry_interval),
         last_attempt_complete_time: activity.last_attempt_complete_time,
-        next_attempt_schedule_time: retry_time(activity, pending.is_some() && !started),
+        next_attempt_schedule_time: next_attempt,
         last_deployment_version: activity.last_deployment_version.clone(),
         priority: activity.priority.clone(),
         state_transition_count: run.head.transitions,
@@ -108,23 +117,27 @@ fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
         links: run.links.iter().chain(attach::links(run)).cloned().collect(),
         total_heartbeat_count: stored.heartbeats,
         start_delay: stored.start_delay,
-        execution_time: stored.start_delay.map(|_| timestamp(first)),
-        ..ActivityExecutionInfo::default()
+        execution_time: Some(timestamp(first)),
+        state_size_bytes: run.head.state_bytes.saturating_add(i64::try_from(own_bytes).unwrap_or(i64::MAX)),
+        propagated_nexus_serialization_context: run.started.propagated_nexus_serialization_context.clone(),
+        eager_execution_accepted: run.started.eager_execution_accepted,
+        started_by_principal: resolved(stored.started_by.as_ref()),
+        closed_by_principal: resolved(stored.closed_by.as_ref()),
+        last_worker_principal: resolved(last_worker.principal.as_ref()),
+        sdk_name: last_worker.sdk_name,
+        sdk_version: last_worker.sdk_version,
     }
 }
 
-/// Returns the time for which the latest retry was scheduled.
-fn retry_time(activity: &record::Activity, waits: bool) -> Option<Timestamp> {
-    let interval = duration_nanos(activity.current_retry_interval.as_ref());
-    if interval <= 0 || waits {
-        return activity.scheduled_time.filter(|_| interval > 0);
-    }
-    activity.last_attempt_complete_time.as_ref().map(|ended| timestamp(nanos(ended).saturating_add(interval)))
+fn resolved(principal: Option<&Principal>) -> Option<ResolvedPrincipal> {
+    principal.map(|it| ResolvedPrincipal { r#type: it.r#type.clone(), name_at_write_time: it.name.clone() })
 }
 
-fn status(status: Status) -> ActivityExecutionStatus {
+/// Converts the status in a run's visibility record to the status of its standalone activity.
+pub fn status(status: Status) -> ActivityExecutionStatus {
     match status {
-        Status::Running | Status::Paused => ActivityExecutionStatus::Running,
+        Status::Running => ActivityExecutionStatus::Running,
+        Status::Paused => ActivityExecutionStatus::Paused,
         Status::Completed => ActivityExecutionStatus::Completed,
         Status::Failed => ActivityExecutionStatus::Failed,
         Status::Canceled => ActivityExecutionStatus::Canceled,

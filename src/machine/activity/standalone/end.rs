@@ -1,7 +1,6 @@
 //! Client requests that end a standalone activity: cancel, terminate and delete.
 
 use alloc::format;
-use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
@@ -14,32 +13,33 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteActivityExecutionRequest, RequestCancelActivityExecutionRequest, TerminateActivityExecutionRequest,
 };
 
-use super::{SCHEDULED_EVENT_ID, check_length, find};
+use super::{SCHEDULED_EVENT_ID, find, latest, operator};
 use crate::activity::is_started;
-use crate::context::Limits;
+use crate::activity::operator::clear_pause;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::{Step, payload, reply, validate};
+use crate::validate::activity_command::ActivityCommand;
+use crate::{Step, payload, reply};
 
 /// Requests cancellation. A started attempt is notified in its next heartbeat response. Otherwise the activity is
-/// canceled immediately.
+/// canceled immediately. The request replaces a pause or a reset. A retry succeeds even after the run has closed.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivityExecutionRequest) -> Step {
-    let reason = &request.reason;
-    let lengths = check_lengths(&request.request_id, &request.identity, reason, draft.ctx().limits);
-    let run_id = match validate_request(&draft, &request.activity_id, &request.run_id, lengths) {
+    let RequestCancelActivityExecutionRequest { activity_id, run_id, request_id, identity, reason, .. } = request;
+    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason, jitter: None };
+    let run_id = match command.check(draft.ctx().limits).and_then(|()| draft.find_run(run_id)) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
     let run = draft.run(&run_id);
-    let Some(activity) = run.activities.get(&SCHEDULED_EVENT_ID).filter(|_| run.is_running()) else {
-        let rejection = invalid_transition(run);
+    let first = stored(run).map_or("", |stored| &stored.cancel_request_id);
+    if latest(run).is_some_and(|activity| activity.cancel_requested) && first == request_id {
+        return draft.unchanged(reply::done());
+    }
+    let Some(activity) = run.activities.get(&SCHEDULED_EVENT_ID) else {
+        let rejection = operator::closed(run);
         return draft.reject(rejection);
     };
     if activity.cancel_requested {
-        let first = stored(run).map_or("", |stored| &stored.cancel_request_id);
-        if first == request.request_id {
-            return draft.unchanged(reply::done());
-        }
         let text = format!("cancellation already requested with request ID {first}");
         return draft.reject(reply::failed_precondition(text));
     }
@@ -52,6 +52,8 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivi
     stored.cancel_reason.clone_from(reason);
     if let Some(activity) = run.activities.get_mut(&SCHEDULED_EVENT_ID) {
         activity.cancel_requested = true;
+        activity.reset_requested = false;
+        clear_pause(activity);
     }
     if !started {
         let attributes = ActivityTaskCanceledEventAttributes {
@@ -65,9 +67,9 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivi
 
 /// Terminates the run. A retry with the same request id succeeds without effect.
 pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateActivityExecutionRequest) -> Step {
-    let reason = &request.reason;
-    let lengths = check_lengths(&request.request_id, &request.identity, reason, draft.ctx().limits);
-    let run_id = match validate_request(&draft, &request.activity_id, &request.run_id, lengths) {
+    let TerminateActivityExecutionRequest { activity_id, run_id, request_id, identity, reason, .. } = request;
+    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason, jitter: None };
+    let run_id = match command.check(draft.ctx().limits).and_then(|()| draft.find_run(run_id)) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -105,30 +107,6 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteActivityExecutionRequ
     crate::callback::before_delete(&mut draft, &run_id);
     draft.purge(&run_id);
     draft.finish(reply::done())
-}
-
-fn validate_request(
-    draft: &Draft<'_>,
-    activity_id: &str,
-    run_id: &str,
-    lengths: Result<(), Rejection>,
-) -> Result<String, Rejection> {
-    let found = find(draft, activity_id, run_id);
-    // Report an invalid argument in preference to a missing run.
-    match &found {
-        Err(rejection) if rejection.code == reply::code::INVALID_ARGUMENT => found,
-        _ => lengths.and(found),
-    }
-}
-
-fn check_lengths(request_id: &str, identity: &str, reason: &str, limits: &Limits) -> Result<(), Rejection> {
-    check_length(request_id, "request ID", limits.id_bytes_max)?;
-    check_length(identity, "identity", limits.id_bytes_max)?;
-    if validate::blob_fits(reason.len(), limits) {
-        Ok(())
-    } else {
-        Err(reply::invalid_argument("reason exceeds length limit"))
-    }
 }
 
 fn stored(run: &Run) -> Option<&record::Standalone> {

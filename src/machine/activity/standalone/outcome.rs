@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::failure::v1::{CanceledFailureInfo, Failure
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
-use super::SCHEDULED_EVENT_ID;
+use super::{SCHEDULED_EVENT_ID, stored_at_level_3};
 use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::workflow::fold;
@@ -48,7 +48,10 @@ pub(crate) fn record_outcome(draft: &mut Draft<'_>, run_id: &str, event: History
         },
         Some(A::ActivityTaskFailedEventAttributes(a)) => {
             let retry_state = a.retry_state();
-            failed(Status::Failed, Some(a.failure.unwrap_or_default()), retry_state, true, Some(a.identity))
+            // Without a failure, a client would take the outcome for that of an open run.
+            let missing =
+                || Failure { message: "activity task failed without failure details".into(), ..Failure::default() };
+            failed(Status::Failed, Some(a.failure.unwrap_or_else(missing)), retry_state, true, Some(a.identity))
         }
         Some(A::ActivityTaskTimedOutEventAttributes(a)) => {
             let ended_by_attempt =
@@ -81,12 +84,17 @@ pub(crate) fn record_outcome(draft: &mut Draft<'_>, run_id: &str, event: History
 }
 
 fn close(draft: &mut Draft<'_>, run_id: &str, outcome: Outcome) {
-    let now = timestamp(draft.now());
+    let (now, principal) = (timestamp(draft.now()), draft.principal());
+    if let Some(stored) = stored_at_level_3(draft, run_id) {
+        stored.closed_by = principal.cloned();
+    }
     let run = draft.run_mut(run_id);
     let mut closed = run.activities.get(&SCHEDULED_EVENT_ID).cloned().unwrap_or_default();
     fold::activity::closed(run, SCHEDULED_EVENT_ID);
     closed.offered = false;
     if outcome.ended_by_attempt {
+        // A completion by id needs no running attempt.
+        closed.started_time.get_or_insert(now);
         closed.last_attempt_complete_time = Some(now);
         if outcome.failure.is_some() {
             closed.last_failure.clone_from(&outcome.failure);

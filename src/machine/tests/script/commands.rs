@@ -20,7 +20,8 @@
 //! - `create-schedule s`, `update-schedule s`, `patch-schedule s`, `describe-schedule s`, `matching-times s`,
 //!   `delete-schedule s`: see `schedules.rs`.
 //! - `start-standalone standalone=a`, `describe-standalone`, `cancel-standalone`, `terminate-standalone`,
-//!   `delete-standalone`: see `standalone.rs`.
+//!   `delete-standalone`, `pause-standalone`, `unpause-standalone`, `reset-standalone`, `update-standalone`: see
+//!   `standalone.rs`. `context=ENDPOINT` gives a start or an update a Nexus serialization context.
 //! - `start-operation op=o` and the other commands for Nexus operations: see `nexus.rs`.
 //!
 //! `start`, `signal-with-start` and `options` take time skipping settings, and `fast-forward` and `clock` show their

@@ -95,7 +95,7 @@ pub(crate) fn update_pause_info(run: &mut Run) {
             entries.push(format!("Reason:{}", pause.reason));
         }
     }
-    let paused = run.activities.iter().filter(|(_, activity)| activity.paused);
+    let paused = run.activities.iter().filter(|(_, activity)| activity.paused && !activity.is_standalone_pause);
     let types: BTreeSet<String> =
         paused.map(|(_, activity)| format!("property:activityType={}", activity.activity_type)).collect();
     entries.extend(types);

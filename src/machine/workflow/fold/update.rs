@@ -1,11 +1,14 @@
 //! Folds update events: admitted (written only by a reset), accepted and completed.
 
+use alloc::boxed::Box;
+
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Callback;
 use bristlecone_proto::temporal::api::history::v1::{
     HistoryEvent, WorkflowExecutionUpdateAcceptedEventAttributes, WorkflowExecutionUpdateAdmittedEventAttributes,
     WorkflowExecutionUpdateCompletedEventAttributes,
 };
+use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
 use bristlecone_proto::temporal::api::update::v1::Request;
 
 use super::BUFFERED_EVENT_ID;
@@ -15,7 +18,8 @@ use crate::entity::Run;
 /// Records that an update was admitted.
 pub fn admitted(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdateAdmittedEventAttributes) {
     let Some(id) = update_id(a.request.as_ref()) else { return };
-    let mut update = run.updates.get(&id.into()).copied().unwrap_or_default();
+    let mut update = run.updates.get(&id.into()).cloned().unwrap_or_default();
+    update.serialization_context = serialization_context(a.request.as_ref());
     update.admitted_event_id = if event.event_id == 0 { BUFFERED_EVENT_ID } else { event.event_id };
     run.updates.put(id.into(), update);
     attach_own(run, event, id, a.request.as_ref());
@@ -34,7 +38,12 @@ pub fn numbered(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdate
 /// Records that the worker accepted an update.
 pub fn accepted(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdateAcceptedEventAttributes) {
     // Drop any admitted event id: the update may have been rejected and resubmitted since that event.
-    let update = record::Update { accepted_event_id: event.event_id, ..record::Update::default() };
+    let serialization_context = match &a.accepted_request {
+        Some(request) => serialization_context(Some(request)),
+        // The request is in the admitted event.
+        None => run.updates.get(&a.protocol_instance_id).and_then(|update| update.serialization_context.clone()),
+    };
+    let update = record::Update { accepted_event_id: event.event_id, serialization_context, ..Default::default() };
     run.updates.put(a.protocol_instance_id.clone(), update);
     attach_own(run, event, &a.protocol_instance_id, a.accepted_request.as_ref());
 }
@@ -42,7 +51,7 @@ pub fn accepted(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdate
 /// Records that an update has completed.
 pub fn completed(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdateCompletedEventAttributes) {
     let Some(meta) = &a.meta else { return };
-    let mut update = run.updates.get(&meta.update_id).copied().unwrap_or_default();
+    let mut update = run.updates.get(&meta.update_id).cloned().unwrap_or_default();
     update.completed_event_id = event.event_id;
     run.updates.put(meta.update_id.clone(), update);
 }
@@ -71,6 +80,10 @@ fn attach_own(run: &mut Run, event: &HistoryEvent, update_id: &str, request: Opt
     if let Some(request) = request.filter(|it| !it.completion_callbacks.is_empty() || !it.links.is_empty()) {
         attach(run, event, (update_id, &request.request_id), &request.completion_callbacks);
     }
+}
+
+fn serialization_context(request: Option<&Request>) -> Option<Box<PropagatedSerializationContext>> {
+    request?.propagated_nexus_serialization_context.clone().map(Box::new)
 }
 
 fn update_id(request: Option<&Request>) -> Option<&str> {

@@ -20,15 +20,18 @@ use crate::context::StepContext;
 use crate::entity::draft::Draft;
 use crate::{reply, validate};
 
-/// Validates the request's callbacks and links, and returns the request as it is stored.
+/// Validates the request's callbacks, links and serialization context, and returns the request as it is stored.
 ///
 /// # Errors
 /// As [`callback::check`]. A request with callbacks also needs a request id.
 pub(super) fn checked<'a>(request: &'a Request, ctx: &StepContext<'_>) -> Result<Cow<'a, Request>, Rejection> {
-    if request.completion_callbacks.is_empty() && request.links.is_empty() {
+    let has_context = request.propagated_nexus_serialization_context.is_some();
+    if request.completion_callbacks.is_empty() && request.links.is_empty() && !has_context {
         return Ok(Cow::Borrowed(request));
     }
     let mut request = request.clone();
+    validate::serialization_context(&mut request.propagated_nexus_serialization_context, ctx)
+        .map_err(reply::invalid_argument)?;
     callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Update, ctx)?;
     if !request.completion_callbacks.is_empty() && request.request_id.is_empty() {
         let message = "invalid *update.Request: request_id is required when completion_callbacks are set";

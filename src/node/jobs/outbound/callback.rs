@@ -180,7 +180,7 @@ async fn complete_operation(
     let operation_token = header.get(header::OPERATION_TOKEN).cloned().unwrap_or_default();
     let completion = Completion { operation_token, ..completion };
     let completed = call.services.router.complete_nexus_operation(&token, completion, Instant::now() + timeout).await;
-    completed.map_err(|rejection| failed(HandlerError::concealing(&rejection)))
+    completed.map_err(|rejection| failed(HandlerError::of_completion(&rejection)))
 }
 
 /// Starts the handler's operation. The callback is delivered once the operation has started, or has succeeded.
@@ -222,10 +222,8 @@ fn handler_input(outcome: Outcome, source_context: Option<Payload>) -> Payload {
         Outcome::Succeeded(result) => (Some(result), None),
         Outcome::Failed(failure) | Outcome::Canceled(failure) => (None, Some(*failure)),
     };
-    let data = OnCompleteRequest { success, failure, source_context }.encode_to_vec();
-    let mut input = payload::encoded_as("binary/protobuf", data.into());
-    input.metadata.insert("messageType".into(), "temporal.api.notificationservice.v1.OnCompleteRequest".into());
-    input
+    let request = OnCompleteRequest { success, failure, source_context };
+    payload::system_message(&request, "temporal.api.notificationservice.v1.OnCompleteRequest")
 }
 
 /// Logs a failure without its message, in which the receiver may repeat a secret.

@@ -6,19 +6,21 @@ use bristlecone_machine::reply::code;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::batch::v1::{
-    BatchOperationCancelActivities, BatchOperationReset, BatchOperationResetActivities,
-    BatchOperationTerminateActivities, BatchOperationUnpauseActivities, BatchOperationUpdateActivityOptions,
-    batch_operation_reset_activities, batch_operation_unpause_activities, batch_operation_update_activity_options,
+    BatchOperationCancelActivities, BatchOperationCancelNexusOperations, BatchOperationReset,
+    BatchOperationResetActivities, BatchOperationTerminateActivities, BatchOperationTerminateNexusOperations,
+    BatchOperationUnpauseActivities, BatchOperationUpdateActivityOptions, batch_operation_reset_activities,
+    batch_operation_unpause_activities, batch_operation_update_activity_options,
 };
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    DeleteActivityExecutionRequest, DeleteWorkflowExecutionRequest, RequestCancelActivityExecutionRequest,
+    DeleteActivityExecutionRequest, DeleteNexusOperationExecutionRequest, DeleteWorkflowExecutionRequest,
+    RequestCancelActivityExecutionRequest, RequestCancelNexusOperationExecutionRequest,
     RequestCancelWorkflowExecutionRequest, ResetActivityRequest, ResetWorkflowExecutionRequest,
     SignalWorkflowExecutionRequest, StartBatchOperationRequest, TerminateActivityExecutionRequest,
-    TerminateWorkflowExecutionRequest, UnpauseActivityRequest, UpdateActivityOptionsRequest,
-    UpdateWorkflowExecutionOptionsRequest, reset_activity_request, unpause_activity_request,
-    update_activity_options_request,
+    TerminateNexusOperationExecutionRequest, TerminateWorkflowExecutionRequest, UnpauseActivityRequest,
+    UpdateActivityOptionsRequest, UpdateWorkflowExecutionOptionsRequest, reset_activity_request,
+    unpause_activity_request, update_activity_options_request,
 };
 
 use super::reset;
@@ -172,6 +174,9 @@ impl Executor<'_> {
             Operation::TerminateActivitiesOperation(_)
             | Operation::CancelActivitiesOperation(_)
             | Operation::DeleteActivitiesOperation(_) => self.end_activity(operation, execution).await?,
+            Operation::TerminateNexusOperationsOperation(_)
+            | Operation::CancelNexusOperationsOperation(_)
+            | Operation::DeleteNexusOperationsOperation(_) => self.end_operation(operation, execution).await?,
         }
         Ok(())
     }
@@ -201,6 +206,44 @@ impl Executor<'_> {
             _ => {
                 let request = DeleteActivityExecutionRequest { namespace, activity_id, run_id };
                 api::delete_activity_execution::handle(frontend, call, request).await.map(drop)
+            }
+        }
+    }
+
+    /// Terminates, cancels or deletes a standalone Nexus operation, whose encoded id is in `execution`.
+    async fn end_operation(&self, operation: &Operation, execution: &WorkflowExecution) -> Result<(), Rejection> {
+        let (frontend, call, namespace) = (self.frontend.clone(), Call::internal(), self.namespace.to_owned());
+        let operation_id = EntityKind::decode(&execution.workflow_id).1.to_owned();
+        let (run_id, request_id) = (execution.run_id.clone(), self.request_id(execution));
+        match operation.clone() {
+            Operation::TerminateNexusOperationsOperation(BatchOperationTerminateNexusOperations {
+                identity,
+                reason,
+            }) => {
+                let request = TerminateNexusOperationExecutionRequest {
+                    namespace,
+                    operation_id,
+                    run_id,
+                    identity,
+                    request_id,
+                    reason,
+                };
+                api::terminate_nexus_operation_execution::handle(frontend, call, request).await.map(drop)
+            }
+            Operation::CancelNexusOperationsOperation(BatchOperationCancelNexusOperations { identity, reason }) => {
+                let request = RequestCancelNexusOperationExecutionRequest {
+                    namespace,
+                    operation_id,
+                    run_id,
+                    identity,
+                    request_id,
+                    reason,
+                };
+                api::request_cancel_nexus_operation_execution::handle(frontend, call, request).await.map(drop)
+            }
+            _ => {
+                let request = DeleteNexusOperationExecutionRequest { namespace, operation_id, run_id };
+                api::delete_nexus_operation_execution::handle(frontend, call, request).await.map(drop)
             }
         }
     }

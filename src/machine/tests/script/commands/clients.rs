@@ -8,6 +8,7 @@ use bristlecone_proto::temporal::api::common::v1::{
 use bristlecone_proto::temporal::api::enums::v1::{
     QueryRejectCondition, ResetReapplyExcludeType, TaskQueueKind, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
 };
+use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
@@ -152,10 +153,12 @@ impl Commands {
     }
 
     fn update(&self, line: &Line) -> UpdateWorkflowExecutionRequest {
+        let mut request = callbacks::with_update(update_request(line.arg(), line.value("args")), line);
+        request.propagated_nexus_serialization_context = serialization_context(line);
         UpdateWorkflowExecutionRequest {
             workflow_execution: self.execution(line),
             first_execution_run_id: self.names.id(&line.or("first", "")),
-            request: Some(callbacks::with_update(update_request(line.arg(), line.value("args")), line)),
+            request: Some(request),
             ..UpdateWorkflowExecutionRequest::default()
         }
     }
@@ -224,6 +227,7 @@ impl Commands {
                 .map(|text| UserMetadata { summary: Some(payload(text)), details: None }),
             links: links(line),
             on_conflict_options: on_conflict,
+            propagated_nexus_serialization_context: serialization_context(line),
             time_skipping_config: time_skipping::config(line),
             priority: priority(line),
             ..StartWorkflowExecutionRequest::default()
@@ -253,7 +257,7 @@ impl Commands {
 }
 
 /// `mask=a,b` selects the fields to update. `restore` restores the original options.
-fn activity_options(execution: Option<WorkflowExecution>, line: &Line) -> UpdateActivityOptionsRequest {
+pub fn activity_options(execution: Option<WorkflowExecution>, line: &Line) -> UpdateActivityOptionsRequest {
     let options = ActivityOptions {
         task_queue: line.value("queue").map(|name| TaskQueue { name: name.into(), ..TaskQueue::default() }),
         schedule_to_close_timeout: duration(line.nanos("schedule-to-close")),
@@ -262,7 +266,7 @@ fn activity_options(execution: Option<WorkflowExecution>, line: &Line) -> Update
         heartbeat_timeout: duration(line.nanos("heartbeat")),
         retry_policy: retry_policy(line),
         priority: priority(line),
-        ..ActivityOptions::default()
+        start_delay: duration(line.nanos("delay")),
     };
     UpdateActivityOptionsRequest {
         execution,
@@ -287,6 +291,11 @@ fn workflow_options(execution: Option<WorkflowExecution>, line: &Line) -> Update
         identity: "operator".into(),
         ..UpdateWorkflowExecutionOptionsRequest::default()
     }
+}
+
+pub fn serialization_context(line: &Line) -> Option<PropagatedSerializationContext> {
+    line.value("context")
+        .map(|endpoint| PropagatedSerializationContext { endpoint: endpoint.into(), ..Default::default() })
 }
 
 pub fn priority(line: &Line) -> Option<Priority> {

@@ -7,11 +7,12 @@ use bristlecone_proto::temporal::api::common::v1::{ActivityType, OnConflictOptio
 use bristlecone_proto::temporal::api::enums::v1::{ActivityIdConflictPolicy, ActivityIdReusePolicy};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    DeleteActivityExecutionRequest, DescribeActivityExecutionRequest, RequestCancelActivityExecutionRequest,
-    StartActivityExecutionRequest, TerminateActivityExecutionRequest,
+    DeleteActivityExecutionRequest, DescribeActivityExecutionRequest, PauseActivityExecutionRequest,
+    RequestCancelActivityExecutionRequest, ResetActivityExecutionRequest, StartActivityExecutionRequest,
+    TerminateActivityExecutionRequest, UnpauseActivityExecutionRequest, UpdateActivityExecutionOptionsRequest,
 };
 
-use super::clients::{links, priority, retry_policy};
+use super::clients::{activity_options, links, priority, retry_policy, serialization_context};
 use super::{Commands, Line, duration, payloads};
 
 /// Returns the workflow, standalone activity or standalone Nexus operation that a command targets.
@@ -33,6 +34,8 @@ impl Commands {
                 run_id,
                 include_input: line.has("input"),
                 include_outcome: line.has("outcome"),
+                include_heartbeat_details: true,
+                include_last_failure: true,
                 ..DescribeActivityExecutionRequest::default()
             }),
             "cancel-standalone" => Kind::CancelStandalone(RequestCancelActivityExecutionRequest {
@@ -56,6 +59,37 @@ impl Commands {
                 run_id,
                 ..DeleteActivityExecutionRequest::default()
             }),
+            "pause-standalone" => Kind::PauseStandalone(PauseActivityExecutionRequest {
+                activity_id,
+                request_id: line.or("request", ""),
+                ..PauseActivityExecutionRequest::default()
+            }),
+            "unpause-standalone" => Kind::UnpauseStandalone(UnpauseActivityExecutionRequest {
+                activity_id,
+                request_id: line.or("request", ""),
+                jitter: duration(line.nanos("jitter")),
+                ..UnpauseActivityExecutionRequest::default()
+            }),
+            "reset-standalone" => Kind::ResetStandalone(ResetActivityExecutionRequest {
+                activity_id,
+                request_id: line.or("request", ""),
+                reset_heartbeat: line.has("heartbeat"),
+                keep_paused: line.has("keep-paused"),
+                restore_original_options: line.has("restore"),
+                ..ResetActivityExecutionRequest::default()
+            }),
+            "update-standalone" => {
+                let update = activity_options(None, line);
+                let request = UpdateActivityExecutionOptionsRequest {
+                    activity_id,
+                    request_id: line.or("request", ""),
+                    activity_options: update.activity_options,
+                    update_mask: update.update_mask,
+                    restore_original: update.restore_original,
+                    ..UpdateActivityExecutionOptionsRequest::default()
+                };
+                Kind::UpdateStandalone(request.into())
+            }
             _ => return None,
         })
     }
@@ -86,6 +120,8 @@ impl Commands {
             priority: priority(line),
             start_delay: duration(line.nanos("delay")),
             links: links(line),
+            request_eager_execution: line.has("eager"),
+            propagated_nexus_serialization_context: serialization_context(line),
             on_conflict_options: line.value("attach").map(|what| OnConflictOptions {
                 attach_request_id: what.contains("request"),
                 attach_completion_callbacks: what.contains("callbacks"),

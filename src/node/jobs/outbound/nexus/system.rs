@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionResponse as Response;
-use prost::{Message, Name};
+use prost::Name;
 use tokio::time::Instant;
 
 use super::{Call, Loaded, Report, link_to_caller};
@@ -22,8 +22,7 @@ use super::{Call, Loaded, Report, link_to_caller};
 pub(super) async fn signal_with_start(call: &Call<'_>, loaded: &Loaded, deadline: Instant) -> Report {
     match send(call, loaded, deadline).await {
         Ok(response) => {
-            let mut result = payload::encoded_as("binary/protobuf", response.encode_to_vec().into());
-            result.metadata.insert("messageType".into(), Response::full_name().into());
+            let result = payload::system_message(&response, &Response::full_name());
             Report::completed(result, response.signal_link.into_iter().collect())
         }
         Err(rejection) => rejected(&rejection),

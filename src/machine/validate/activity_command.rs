@@ -1,0 +1,108 @@
+//! Validates the requests to pause, unpause, reset and update an activity by id, with Temporal 1.32's messages.
+
+use alloc::format;
+use alloc::string::String;
+
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
+use bristlecone_proto::temporal::api::workflowservice::v1::UpdateActivityExecutionOptionsRequest;
+use prost_types::Duration;
+
+use super::{blob_fits, duration, internal_queue_access, priority, retry_policy, task_queue};
+use crate::activity::options::lower_camel;
+use crate::activity::standalone::{check_ids, check_length};
+use crate::budget::MASK_PATHS_MAX;
+use crate::context::Limits;
+use crate::reply::invalid_argument;
+
+/// The fields that the four requests share. Those that a request lacks are empty.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ActivityCommand<'a> {
+    /// The activity's id.
+    pub activity_id: &'a str,
+    /// The run of the standalone activity or of the workflow. Empty for the current one.
+    pub run_id: &'a str,
+    /// Identifies retries of the request.
+    pub request_id: &'a str,
+    /// The caller's name for itself.
+    pub identity: &'a str,
+    /// Why the activity is paused.
+    pub reason: &'a str,
+    /// The longest random delay before the next attempt.
+    pub jitter: Option<Duration>,
+}
+
+impl ActivityCommand<'_> {
+    /// Validates the fields.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if the activity id is missing, or a field is malformed or too long.
+    pub fn check(&self, limits: &Limits) -> Result<(), Rejection> {
+        check_length(self.request_id, "request ID", limits.id_bytes_max)?;
+        check_ids(self.activity_id, self.run_id, limits)?;
+        check_length(self.identity, "identity", limits.id_bytes_max)?;
+        if !blob_fits(self.reason.len(), limits) {
+            return Err(invalid_argument("reason exceeds length limit"));
+        }
+        duration(self.jitter.as_ref()).map(drop).map_err(|error| invalid_argument(format!("invalid jitter: {error}")))
+    }
+}
+
+/// Validates the mask and the options that it names. Caps their durations, and fills in a new retry policy's defaults.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if the mask or the options are missing or invalid, or the mask names an unknown field.
+pub fn check_options(request: &mut UpdateActivityExecutionOptionsRequest, limits: &Limits) -> Result<(), Rejection> {
+    let paths = request.update_mask.as_ref().map(|mask| mask.paths.as_slice());
+    let problem = match (request.activity_options.as_mut(), paths) {
+        (_, Some([_, ..])) if request.restore_original => "Both UpdateMask and RestoreOriginal are provided",
+        _ if request.restore_original => return Ok(()),
+        (None, _) => "ActivityOptions are not provided",
+        (_, None) => "UpdateMask is not provided",
+        (_, Some([])) => "UpdateMask must specify at least one path",
+        (_, Some(paths)) if paths.len() > MASK_PATHS_MAX => "UpdateMask has too many paths",
+        (Some(options), Some(paths)) => {
+            return paths.iter().try_for_each(|path| check_option(options, path, limits)).map_err(invalid_argument);
+        }
+    };
+    Err(invalid_argument(problem))
+}
+
+fn check_option(options: &mut ActivityOptions, path: &str, limits: &Limits) -> Result<(), String> {
+    let cap = |value: &mut Option<Duration>, what: &str| -> Result<(), String> {
+        *value = duration(value.as_ref()).map_err(|error| format!("invalid {what}: {error}"))?;
+        Ok(())
+    };
+    match (lower_camel(path).as_str(), options.retry_policy.as_mut()) {
+        ("taskQueue.name", _) => internal_queue_access(&task_queue(options.task_queue.as_ref(), "", limits)?.name, ""),
+        ("scheduleToCloseTimeout", _) => cap(&mut options.schedule_to_close_timeout, "ScheduleToCloseTimeout"),
+        ("scheduleToStartTimeout", _) => cap(&mut options.schedule_to_start_timeout, "ScheduleToStartTimeout"),
+        ("startToCloseTimeout", _) => cap(&mut options.start_to_close_timeout, "StartToCloseTimeout"),
+        ("heartbeatTimeout", _) => cap(&mut options.heartbeat_timeout, "HeartbeatTimeout"),
+        ("startDelay", _) => cap(&mut options.start_delay, "StartDelay"),
+        ("priority" | "priority.priorityKey" | "priority.fairnessKey" | "priority.fairnessWeight", _) => {
+            priority(options.priority.as_ref()).map_err(String::from)
+        }
+        ("retryPolicy", given) => {
+            let given = given.map(core::mem::take).unwrap_or_default();
+            options.retry_policy = Some(retry_policy::complete(&given, &limits.activity_retries)?);
+            Ok(())
+        }
+        ("retryPolicy.initialInterval", Some(policy)) => {
+            cap(&mut policy.initial_interval, "InitialInterval set on retry policy")
+        }
+        ("retryPolicy.maximumInterval", Some(policy)) => {
+            cap(&mut policy.maximum_interval, "MaximumInterval set on retry policy")
+        }
+        ("retryPolicy.backoffCoefficient", Some(policy)) if policy.backoff_coefficient >= 1.0 => Ok(()),
+        ("retryPolicy.backoffCoefficient", _) => {
+            Err("BackoffCoefficient cannot be less than 1 on retry policy.".into())
+        }
+        ("retryPolicy.maximumAttempts", Some(policy)) if policy.maximum_attempts < 0 => {
+            Err("MaximumAttempts cannot be negative on retry policy.".into())
+        }
+        // Merging reports a missing policy.
+        ("retryPolicy.initialInterval" | "retryPolicy.maximumInterval" | "retryPolicy.maximumAttempts", _) => Ok(()),
+        _ => Err(format!("unsupported update_mask path: {path:?}")),
+    }
+}
