@@ -9,6 +9,8 @@ target=${CARGO_TARGET_DIR:-$root/target}
 tools=$target/tools
 # Its development server is Temporal 1.31, the reference of the differential test.
 temporal_cli=temporalio-cli=1.7.0
+# The newer release with which the long form of the differential test compares too.
+temporal_server=v1.32.1
 # Holds each node's data, log and pid file.
 cluster_dir=${BRISTLECONE_CLUSTER_DIR:-$root/.cluster}
 # Exists only if the cluster was created with `scripts/cluster up --secure`.
@@ -321,6 +323,14 @@ need_web_ui() {
   say "building the Web UI"
   CGO_ENABLED=0 GOBIN=$BRISTLECONE_WEB_UI go install "$module/cmd/server@$version"
   install -D -m 644 -t "$BRISTLECONE_WEB_UI/config" "$(go env GOMODCACHE)/$module@$version/config/docker.yaml"
+}
+
+# Builds the server of Temporal's newer release, once, and sets $newer_temporal to its path.
+need_newer_temporal() {
+  newer_temporal=$tools/temporal-$temporal_server/server
+  [ ! -x "$newer_temporal" ] || return 0
+  say "building Temporal $temporal_server (about six minutes on two cores)"
+  CGO_ENABLED=0 GOBIN=${newer_temporal%/*} go install "go.temporal.io/server/cmd/server@$temporal_server"
 }
 
 # ---------------------------------------------------------------- nodes

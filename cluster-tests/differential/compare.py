@@ -16,6 +16,8 @@ from google.protobuf import symbol_database
 from google.protobuf.descriptor import FieldDescriptor
 from temporalio.service import RPCError
 
+from release import RELEASE
+
 GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "compatibility.md"
 UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
@@ -144,6 +146,9 @@ def are_equal(ours, theirs, our_ids, their_ids):
 
 
 def explained_patterns():
-    """Returns the patterns in the first column of the guide's table of differences."""
-    table = GUIDE.read_text().split("<!-- differences -->")[1].split("<!-- /differences -->")[0]
-    return [pattern for row in table.strip().splitlines() for pattern in re.findall(r"`(.+?)`", row.split("|")[1])]
+    """Returns the patterns in the first column of the guide's tables: for every release, and for that of this run."""
+    guide, patterns = GUIDE.read_text(), []
+    for name in ["differences", f"differences from {RELEASE}"]:
+        table = guide.split(f"<!-- {name} -->")[1].split("<!-- /differences -->")[0]
+        patterns += [found for row in table.strip().splitlines() for found in re.findall(r"`(.+?)`", row.split("|")[1])]
+    return patterns

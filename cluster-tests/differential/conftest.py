@@ -1,22 +1,30 @@
-"""Starts a Bristlecone and a Temporal development server with the same settings."""
+"""Starts a Bristlecone and a Temporal server with the same settings.
+
+Temporal is the CLI's development server, or the newer release's server if BRISTLECONE_TEMPORAL_SERVER has its path.
+"""
 
 import json
 import os
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
-from session import Server
+from release import IS_NEWER, NEWER_SERVER
+from session import NAMESPACE, Server
 
 START_TIMEOUT = 90
+SEARCH_ATTRIBUTES = {"Color": "Keyword", "Count": "Int"}
+CALLBACK_ADDRESSES = [{"Pattern": "127.0.0.1:*", "AllowInsecure": True}]
 
 SETTINGS = {
     "activity.enableStandalone": True,
-    "component.callbacks.allowedAddresses": [{"Pattern": "127.0.0.1:*", "AllowInsecure": True}],
+    "component.callbacks.allowedAddresses": CALLBACK_ADDRESSES,
+    "frontend.enableCancelWorkerPollsOnShutdown": True,
     "frontend.WorkflowPauseEnabled": True,
+    "frontend.workflowRulesAPIsEnabled": True,
     "history.enableChasm": True,
     # The rest removes delays and rate limits, which would make the responses depend on timing.
     "frontend.namespaceRPS.namespaceReplicationInducingAPIs": 1000,
@@ -28,41 +36,128 @@ SETTINGS = {
     "matching.wv.VersionDrainageStatusRefreshInterval": "1s",
     "matching.wv.VersionDrainageStatusVisibilityGracePeriod": "1s",
 }
+if IS_NEWER:
+    SETTINGS |= {
+        "activity.enableCallbacks": True,
+        "callback.allowedAddresses": CALLBACK_ADDRESSES,
+        "frontend.enableBatchOperationsForStandaloneActivities": True,
+        "frontend.pollerAutoscalingAutoEnroll": True,
+        "frontend.WorkerCommandsEnabled": True,
+        "frontend.WorkflowTimeSkippingEnabled": True,
+        "history.enableCHASMSignalBacklinks": True,
+        "history.enableSignalWithStartFromWorkflow": True,
+        "history.enableStandaloneActivityOperatorCommands": True,
+        "history.enableUpdateCallbacks": True,
+        "history.enableWorkflowTaskCompletionPagination": True,
+        "nexusoperation.enableStandalone": True,
+        "system.enableCancelActivityWorkerCommand": True,
+    }
+# These make Temporal's services see each other's changes soon. Its development server sets such keys by itself.
+CACHE_SETTINGS = {
+    "system.forceNexusEndpointRefreshOnRead": True,
+    "system.forceSearchAttributesCacheRefreshOnRead": True,
+    "system.namespaceCacheRefreshInterval": "500ms",
+}
+
+
+def pytest_collection_modifyitems(config, items):
+    if not IS_NEWER:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("newer")])
+        items[:] = [item for item in items if not item.get_closest_marker("newer")]
 
 
 @pytest.fixture(scope="session")
 def servers(tmp_path_factory):
     """Bristlecone, and then Temporal."""
     directory = tmp_path_factory.mktemp("servers")
-    commands = {
-        "bristlecone": [os.environ["BRISTLECONE_BIN"], "start-dev"],
-        "temporal": ["temporal", "server", "start-dev"],
-    }
-    with ExitStack() as stack:
-        yield [stack.enter_context(run_server(name, command, directory)) for name, command in commands.items()]
+    with development_server("bristlecone", [os.environ["BRISTLECONE_BIN"], "start-dev"], directory) as ours:
+        older = ["temporal", "server", "start-dev"]
+        with newer_server(directory) if IS_NEWER else development_server("temporal", older, directory) as theirs:
+            yield [ours, theirs]
 
 
 @contextmanager
-def run_server(name, command, directory):
+def development_server(name, command, directory):
     port, http_port = free_ports(2)
     flags = ["--headless", "--ip=127.0.0.1", f"--port={port}", f"--http-port={http_port}"]
-    flags += ["--search-attribute=Color=Keyword", "--search-attribute=Count=Int"]
+    flags += [f"--search-attribute={attribute}={kind}" for attribute, kind in SEARCH_ATTRIBUTES.items()]
     flags += [f"--dynamic-config-value={key}={json.dumps(value)}" for key, value in SETTINGS.items()]
     log = directory / f"{name}.log"
-    with log.open("w") as output, subprocess.Popen(command + flags, stdout=output, stderr=output) as process:
+    with running(command + flags, log) as wait_until:
+        # Both servers print their address once the namespace and the search attributes exist.
+        wait_until(lambda: any("Server:" in line and str(port) in line for line in log.read_text().splitlines()))
+        yield Server(name, f"127.0.0.1:{port}", f"http://127.0.0.1:{http_port}")
+
+
+@contextmanager
+def newer_server(directory):
+    port, http_port, *internal_ports = free_ports(9)
+    server = Server("temporal", f"127.0.0.1:{port}", f"http://127.0.0.1:{http_port}")
+    # JSON is valid YAML.
+    config, settings = directory / "temporal.yaml", directory / "settings.yaml"
+    settings.write_text(json.dumps({key: [{"value": value}] for key, value in (SETTINGS | CACHE_SETTINGS).items()}))
+    config.write_text(json.dumps(newer_config([port, *internal_ports], http_port, settings)))
+    command = [NEWER_SERVER, "--config-file", config, "--allow-no-auth", "start"]
+    with running(command, directory / "temporal.log") as wait_until:
+
+        def repeat(*arguments):
+            call = ["temporal", *arguments, f"--address={server.address}", f"--namespace={NAMESPACE}"]
+            wait_until(lambda: subprocess.run(call, check=False, timeout=START_TIMEOUT).returncode == 0)
+
+        repeat("operator", "namespace", "create", "--retention=24h")
+        for name, kind in SEARCH_ATTRIBUTES.items():
+            repeat("operator", "search-attribute", "create", f"--name={name}", f"--type={kind}")
+            repeat("workflow", "count", f"--query={name} IS NULL")
+        yield server
+
+
+def newer_config(ports, http_port, settings):
+    """Returns the configuration of one process with all services and no files. The first of eight ports is the API's."""
+    services = {
+        name: {"rpc": {"grpcPort": port, "membershipPort": membership_port, "bindOnLocalHost": True}}
+        for name, port, membership_port in zip(["frontend", "history", "matching", "worker"], ports, ports[4:])
+    }
+    services["frontend"]["rpc"]["httpPort"] = http_port
+    database = {"pluginName": "sqlite", "connectAddr": "localhost", "connectProtocol": "tcp", "maxConns": 1}
+    database["connectAttributes"] = {"mode": "memory", "cache": "private"}
+    stores = {name: {"sql": database | {"databaseName": name}} for name in ["main", "visibility"]}
+    cluster = {"enabled": True, "initialFailoverVersion": 1}
+    cluster |= {"rpcAddress": f"127.0.0.1:{ports[0]}", "httpAddress": f"127.0.0.1:{http_port}"}
+    return {
+        "log": {"stdout": True, "level": "warn"},
+        "persistence": {
+            "defaultStore": "main",
+            "visibilityStore": "visibility",
+            "numHistoryShards": 1,
+            "datastores": stores,
+        },
+        "global": {"membership": {"broadcastAddress": "127.0.0.1"}},
+        "services": services,
+        "clusterMetadata": {
+            "failoverVersionIncrement": 10,
+            "masterClusterName": "active",
+            "currentClusterName": "active",
+            "clusterInformation": {"active": cluster},
+        },
+        "dynamicConfigClient": {"filepath": str(settings), "pollInterval": "1m"},
+    }
+
+
+@contextmanager
+def running(command, log):
+    """Runs a server. Yields a function that waits for a condition, and fails if the server exits or starts too slowly."""
+    deadline = time.monotonic() + START_TIMEOUT
+
+    def wait_until(condition):
+        while not condition():
+            assert process.poll() is None and time.monotonic() < deadline, log.read_text()
+            time.sleep(0.1)
+
+    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
         try:
-            wait_until_started(process, log, port)
-            yield Server(name, f"127.0.0.1:{port}", f"http://127.0.0.1:{http_port}")
+            yield wait_until
         finally:
             process.kill()
-
-
-def wait_until_started(process, log, port):
-    """Both servers print their address once the namespace and the search attributes exist."""
-    deadline = time.monotonic() + START_TIMEOUT
-    while not any("Server:" in line and str(port) in line for line in log.read_text().splitlines()):
-        assert process.poll() is None and time.monotonic() < deadline, log.read_text()
-        time.sleep(0.1)
 
 
 def free_ports(count):
