@@ -34,6 +34,7 @@ mod restore;
 mod slow_commit;
 mod snapshots;
 mod splits;
+mod standalone;
 mod time_skipping;
 mod upgrade;
 mod versions;
@@ -161,6 +162,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("nexus-completion-outlasts-quarantine", None),
     ("nexus-one-outcome", Some(Bug::NexusTimeoutMeansStarted)),
     ("batch-runner-killed", None),
+    ("standalone-commands-across-transfers", Some(Bug::DedupOff)),
     ("task-dies", None),
     ("bootstrap", Some(Bug::SilenceMeansEmpty)),
 ];
@@ -295,6 +297,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "nexus-one-outcome" => nexus::one_outcome(&TestCluster::new(seed, 1).await?).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
+            "standalone-commands-across-transfers" => {
+                standalone::commands_across_transfers(&TestCluster::new(seed, 1).await?).await
+            }
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
             "bootstrap" => bootstrap::run(seed).await,
             _ => bail!("unknown scenario {name}"),

@@ -172,6 +172,7 @@ impl Actor {
             match &mut input.kind {
                 Some(input::Kind::Start(start)) => start.request_id = fresh,
                 Some(input::Kind::Signal(signal)) => signal.request_id = fresh,
+                Some(input::Kind::PauseStandalone(pause)) => pause.request_id = fresh,
                 _ => {}
             }
         }
