@@ -72,6 +72,7 @@ fn response_at(
             described::Outcome::Result(result) => Outcome::Result(result),
             described::Outcome::Failure(failure) => Outcome::Failure(failure),
         }),
+        ..Default::default()
     })
 }
 
