@@ -217,7 +217,6 @@ fn info(namespace: &record::Namespace, settings: &Settings, has_api_164: bool) -
                 && has_api_164,
             standalone_nexus_operation_nexus_handler_callbacks: frontend.standalone_operations,
             worker_poll_complete_on_shutdown: frontend.polls_end_at_shutdown,
-            ..Default::default()
         }),
         limits: Some(namespace_info::Limits {
             blob_size_limit_error: bytes(limits.blob_bytes_max),

@@ -144,7 +144,6 @@ fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedI
         pause_info: run.head.pause.clone(),
         propagated_nexus_serialization_context: run.started.propagated_nexus_serialization_context.clone(),
         time_skipping_info: time_skipping::describe(run, ctx),
-        ..Default::default()
     }
 }
 

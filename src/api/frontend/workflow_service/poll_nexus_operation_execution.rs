@@ -72,7 +72,6 @@ fn response_at(
             described::Outcome::Result(result) => Outcome::Result(result),
             described::Outcome::Failure(failure) => Outcome::Failure(failure),
         }),
-        ..Default::default()
     })
 }
 

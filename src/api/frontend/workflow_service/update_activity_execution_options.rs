@@ -20,7 +20,8 @@ pub async fn handle(
     } = &request;
     let command = ActivityCommand { activity_id, run_id, request_id, identity, reason: "", jitter: None };
     let CommandTarget { entity, execution } = frontend.command_target(namespace, workflow_id, command)?;
-    check_options(&mut request, &frontend.settings_of(&request.namespace).core)?;
+    let settings = frontend.settings_of(namespace);
+    check_options(&mut request, &settings.core)?;
     if execution.is_none() {
         let response = frontend.router().call(&entity, request, call.work_deadline()).await?;
         return Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options });

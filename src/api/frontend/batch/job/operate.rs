@@ -173,9 +173,6 @@ impl Executor<'_> {
             }
             Operation::TerminateActivitiesOperation(_)
             | Operation::CancelActivitiesOperation(_)
-            | Operation::CancelNexusOperationsOperation(_)
-            | Operation::TerminateNexusOperationsOperation(_)
-            | Operation::DeleteNexusOperationsOperation(_)
             | Operation::DeleteActivitiesOperation(_) => self.end_activity(operation, execution).await?,
             Operation::TerminateNexusOperationsOperation(_)
             | Operation::CancelNexusOperationsOperation(_)
