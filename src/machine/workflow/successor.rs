@@ -15,6 +15,7 @@ use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionStartedEvent
 use bristlecone_proto::temporal::api::workflow::v1::ResetPoints;
 use prost_types::Duration;
 
+use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::deadline;
 use crate::entity::draft::Draft;
@@ -162,6 +163,7 @@ fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutio
         first_execution_run_id: started.first_execution_run_id.clone(),
         continued_execution_run_id: run.id.clone(),
         original_execution_run_id: new_run_id.to_string(),
+        propagated_nexus_serialization_context: started.propagated_nexus_serialization_context.clone(),
         prev_auto_reset_points: reset_points(run, draft.ctx().now.0, draft.ctx()),
         ..WorkflowExecutionStartedEventAttributes::default()
     }

@@ -35,6 +35,7 @@ mod retention;
 mod slow_commit;
 mod snapshots;
 mod splits;
+mod standalone;
 mod stuck_runs;
 mod task_queues;
 mod time_skipping;
@@ -169,6 +170,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("nexus-one-outcome", Some(Bug::NexusTimeoutMeansStarted)),
     ("batch-runner-killed", None),
     ("stuck-runs", Some(Bug::StuckIndexKept)),
+    ("standalone-commands-across-transfers", Some(Bug::DedupOff)),
     ("task-dies", None),
     ("bootstrap", Some(Bug::SilenceMeansEmpty)),
 ];
@@ -307,6 +309,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "nexus-one-outcome" => nexus::one_outcome(&TestCluster::new(seed, 1).await?).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "stuck-runs" => stuck_runs::counted_across_a_failover(&TestCluster::new(seed, 1).await?).await,
+            "standalone-commands-across-transfers" => {
+                standalone::commands_across_transfers(&TestCluster::new(seed, 1).await?).await
+            }
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
             "bootstrap" => bootstrap::run(seed).await,
             _ => bail!("unknown scenario {name}"),
