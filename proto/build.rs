@@ -51,6 +51,7 @@ const BOXED: &[&str] = &[
     ".bristlecone.record.v1.Head.standalone",
     ".bristlecone.record.v1.Head.routing",
     ".bristlecone.record.v1.Head.time_skipping",
+    ".bristlecone.record.v1.ScheduleHead.time_skipping",
     ".bristlecone.record.v1.Activity.permit",
     ".bristlecone.record.v1.Standalone.closed_operation",
     ".bristlecone.record.v1.NexusOperation.cancellation",

@@ -8,13 +8,18 @@ use std::path::PathBuf;
 
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
-use prost_types::{FileDescriptorProto, FileDescriptorSet};
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 use tonic_prost_build::Config;
 
 /// Packages of the descriptor set that this project serves or sends; the rest (the SDKs' own
 /// packages, the cloud API) is left out of the generated code and of reflection.
 const PACKAGES: [&str; 5] = ["temporal.api.", "google.api", "google.rpc", "google.protobuf", "nexusannotations."];
 const LEFT_OUT: [&str; 1] = ["temporal.api.cloud."];
+/// Fields of the workflow service's messages that Temporal has released and the crate does not have yet: the message,
+/// and the field's name, JSON name, number and type.
+const NEWER_FIELDS: [(&str, &str, &str, i32, Type); 1] =
+    [("DescribeTaskQueueResponse", "fairness_enabled", "fairnessEnabled", 9, Type::Bool)];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
@@ -49,12 +54,36 @@ fn served_files(set: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
         let served =
             PACKAGES.iter().any(|p| package.starts_with(p)) && !LEFT_OUT.iter().any(|p| package.starts_with(p));
         if field == FILE && served {
+            let extended = with_newer_fields(descriptor)?;
+            let file = extended.as_deref().unwrap_or(file);
             encode_key(FILE, WireType::LengthDelimited, &mut kept);
-            encode_varint(len as u64, &mut kept);
+            encode_varint(file.len() as u64, &mut kept);
             kept.extend_from_slice(file);
         }
     }
     Ok(kept)
+}
+
+/// Returns the encoded file with [`NEWER_FIELDS`], or `None` if they belong to another file.
+fn with_newer_fields(mut file: FileDescriptorProto) -> Result<Option<Vec<u8>>, Box<dyn Error>> {
+    if file.name() != "temporal/api/workflowservice/v1/request_response.proto" {
+        return Ok(None);
+    }
+    for (message, name, json_name, number, kind) in NEWER_FIELDS {
+        let message = file.message_type.iter_mut().find(|it| it.name() == message).ok_or("no such message")?;
+        if message.field.iter().any(|field| field.number() == number) {
+            return Err(format!("temporalio-protos has {name} now; remove it from NEWER_FIELDS").into());
+        }
+        message.field.push(FieldDescriptorProto {
+            name: Some(name.into()),
+            json_name: Some(json_name.into()),
+            number: Some(number),
+            label: Some(Label::Optional.into()),
+            r#type: Some(kind.into()),
+            ..FieldDescriptorProto::default()
+        });
+    }
+    Ok(Some(file.encode_to_vec()))
 }
 
 /// The same set without the source information of its files: half of its bytes, which reflection would keep in memory.

@@ -80,6 +80,9 @@ pub struct ListPageToken {
     /// Hash of the query. The token is valid only for that query.
     #[prost(fixed64, tag = "3")]
     pub query_hash: u64,
+    /// The time that `NOW()` had on the first page, in Unix nanoseconds, if the query uses it.
+    #[prost(sfixed64, optional, tag = "4")]
+    pub now: Option<i64>,
 }
 
 impl Token for ListPageToken {

@@ -196,6 +196,9 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     if let Some(address) = config.http_listen.filter(|address| address.port() != 0) {
         config.settings.core.nexus.callback_template = callback_template(address, config.tls.is_some());
     }
+    // Python's test environment for time skipping passes no settings.
+    config.settings.core.time_skipping_enabled = true;
+    config.settings.core.schedule_time_skipping_enabled = true;
     config::apply(&mut config.settings, &args.dynamic_config_value)?;
     for namespace in &config.namespaces {
         namespace.validate(&config.settings).with_context(|| format!("namespace {:?}", namespace.name))?;

@@ -301,6 +301,8 @@ pub struct Limits {
     pub completion_pages_bytes_max: usize,
     /// Whether requests may have time skipping settings (`frontend.WorkflowTimeSkippingEnabled`).
     pub time_skipping_enabled: bool,
+    /// Whether schedules may have time skipping settings (`system.chasmSchedulerTimeSkippingEnabled`).
+    pub schedule_time_skipping_enabled: bool,
     /// The limit on skips for settings that name none (`frontend.WorkflowTimeSkippingMaxSkipPerSession`).
     pub time_skips_default: i64,
     /// Whether commands may signal, cancel and start workflows in other namespaces
@@ -410,6 +412,7 @@ impl Default for Limits {
             signal_backlinks: false,
             completion_pages_bytes_max: 40 << 20,
             time_skipping_enabled: false,
+            schedule_time_skipping_enabled: false,
             time_skips_default: 200,
             cross_namespace_commands: false,
             successor_spacing_ms_min: 1_000,

@@ -26,6 +26,7 @@ mod describe;
 mod overlap;
 mod parse;
 mod spec;
+mod time_skipping;
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -60,6 +61,7 @@ pub use describe::{LIST_INFO, WORKFLOW_TYPE};
 pub(crate) use describe::{describe, visibility_record_charged};
 pub use parse::complete_ranges;
 pub use spec::{ActionTime, Search, Spec};
+pub(crate) use time_skipping::offset as time_offset;
 
 /// The `TemporalNamespaceDivision` value that excludes schedules from workflow visibility queries.
 pub const NAMESPACE_DIVISION: &str = "TemporalScheduler";
@@ -96,11 +98,11 @@ pub(crate) fn create(mut draft: Draft<'_>, request: &CreateScheduleRequest) -> S
         Err(rejection) => return draft.reject(rejection),
     };
     draft.set_schedule(Some(schedule));
-    if let Some(patch) = &request.initial_patch {
-        if let Err(rejection) = check_backfills(0, patch) {
+    if let Some(mut patch) = request.initial_patch.clone() {
+        if let Err(rejection) = check_backfills(0, &patch).and(time_skipping::check(&mut patch, draft.ctx().limits)) {
             return draft.reject(rejection);
         }
-        apply_patch(&mut draft, patch);
+        apply_patch(&mut draft, &patch);
     }
     advance::run(&mut draft);
     draft.finish(created())
@@ -194,13 +196,13 @@ fn validate_update(
     Ok((action, spec))
 }
 
-/// Handles `PatchSchedule`: triggers an action, adds backfills, or pauses or unpauses the schedule.
+/// Handles `PatchSchedule`: triggers an action, adds backfills, pauses or unpauses, or changes time skipping.
 pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Step {
-    let patch = request.patch.clone().unwrap_or_default();
+    let mut patch = request.patch.clone().unwrap_or_default();
     if patch.pause.len() > NOTE_BYTES_MAX || patch.unpause.len() > NOTE_BYTES_MAX {
         return draft.reject(reply::invalid_argument("Schedule notes exceeds limit."));
     }
-    if let Err(rejection) = fits(&patch, draft.ctx().limits) {
+    if let Err(rejection) = fits(&patch, draft.ctx().limits).and(time_skipping::check(&mut patch, draft.ctx().limits)) {
         return draft.reject(rejection);
     }
     let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
@@ -238,6 +240,7 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     }
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
+    time_skipping::configure(head, patch, now);
     for backfill in &patch.backfill_request {
         // A backfill includes its start time, but a search returns only later times, so search from 1 ms earlier.
         let start = backfill.start_time.as_ref().map_or(0, nanos).saturating_sub(1_000_000);

@@ -18,7 +18,7 @@ pub struct Attribute {
 }
 
 /// Attributes that the server derives from the execution itself. Users cannot set them.
-pub const SYSTEM: [(&str, Kind); 16] = [
+pub const SYSTEM: [(&str, Kind); 17] = [
     ("WorkflowId", Kind::Keyword),
     ("RunId", Kind::Keyword),
     ("WorkflowType", Kind::Keyword),
@@ -35,6 +35,7 @@ pub const SYSTEM: [(&str, Kind); 16] = [
     ("ParentRunId", Kind::Keyword),
     ("RootWorkflowId", Kind::Keyword),
     ("RootRunId", Kind::Keyword),
+    ("TemporalPriorityKey", Kind::Int),
 ];
 
 /// Attributes that the server or the SDKs define. They are stored with an execution's custom search attributes.

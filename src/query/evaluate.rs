@@ -99,6 +99,7 @@ fn values(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
         "HistoryLength" => at_close(execution.history_length),
         "HistorySizeBytes" => at_close(execution.history_size),
         "StateTransitionCount" => at_close(execution.transitions),
+        "TemporalPriorityKey" => (execution.priority_key != 0).then(|| Value::Int(execution.priority_key.into())),
         "ExecutionDuration" => duration(execution).map(Value::Int),
         name => match string_field(name, execution) {
             Some("") => None,

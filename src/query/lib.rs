@@ -47,6 +47,8 @@ pub struct Filter {
     pub group_by_status: bool,
     /// The `ORDER BY` keys. The default order breaks ties.
     pub order_by: Vec<Sort>,
+    /// The time that replaced `NOW()`, in Unix nanoseconds, if the query used it. A printed filter has only the result.
+    pub now: Option<i64>,
 }
 
 /// The reason why a query is rejected. Where Temporal has a message for the case, the text is the same.
@@ -87,17 +89,28 @@ impl Filter {
     /// # Errors
     /// The query is malformed, unsupported, too large or invalid; see [`FilterError`].
     pub fn parse(query: &str, custom: &BTreeMap<String, i32>) -> Result<Self, FilterError> {
-        let query = Query::parse(query)?;
-        resolve::resolve(&query, &attribute::Names::Namespace(custom))
+        resolve::resolve(&Query::parse(query)?, &attribute::Names::Namespace(custom), None)
     }
 
-    /// Parses a user's query for standalone executions of one kind.
+    /// Like [`Filter::parse`], but the query may use `NOW()`, which means `now` in Unix nanoseconds.
     ///
     /// # Errors
     /// The same as for [`Filter::parse`].
-    pub fn parse_for(kind: Standalone, query: &str, custom: &BTreeMap<String, i32>) -> Result<Self, FilterError> {
-        let query = Query::parse(query)?;
-        resolve::resolve(&query, &attribute::Names::Standalone(kind, custom))
+    pub fn parse_at(query: &str, custom: &BTreeMap<String, i32>, now: i64) -> Result<Self, FilterError> {
+        resolve::resolve(&Query::parse(query)?, &attribute::Names::Namespace(custom), Some(now))
+    }
+
+    /// Like [`Filter::parse_at`], for standalone executions of one kind.
+    ///
+    /// # Errors
+    /// The same as for [`Filter::parse`].
+    pub fn parse_for(
+        kind: Standalone,
+        query: &str,
+        custom: &BTreeMap<String, i32>,
+        now: i64,
+    ) -> Result<Self, FilterError> {
+        resolve::resolve(&Query::parse(query)?, &attribute::Names::Standalone(kind, custom), Some(now))
     }
 
     /// Returns a filter for executions that satisfy all of `conditions`. Internal executions are excluded.
@@ -126,7 +139,7 @@ impl Filter {
     /// `text` is not a valid printed filter; see [`FilterError`].
     pub fn from_text(text: &str) -> Result<Self, FilterError> {
         let query = Query::parse_printed(text)?;
-        resolve::resolve(&query, &attribute::Names::Typed)
+        resolve::resolve(&query, &attribute::Names::Typed, None)
     }
 
     /// Returns whether `execution` satisfies the filter's condition.

@@ -194,7 +194,7 @@ fn test(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
             let (from, _) = time_range(check).filter(|(from, _)| *from != i64::MIN)?;
             Some(vec![Access::Open { start_from: from }, Access::Closed { from, to: i64::MAX }])
         }
-        "ExecutionTime" | "TaskQueue" | "ParentRunId" | "RootRunId" => None,
+        "ExecutionTime" | "TaskQueue" | "ParentRunId" | "RootRunId" | "TemporalPriorityKey" => None,
         "HistoryLength" | "ExecutionDuration" | "StateTransitionCount" | "HistorySizeBytes" => None,
         _ => index_lookups(attribute, check),
     }

@@ -84,11 +84,11 @@ pub struct Sort {
 }
 
 /// Converts a syntax tree into a filter, looking up attributes in `names`. For a user's query, also adds the condition
-/// that restricts it to the right kind of execution.
-pub(super) fn resolve(query: &Query, names: &Names<'_>) -> Result<Filter, FilterError> {
+/// that restricts it to the right kind of execution. `now` is the value of `NOW()`, if the query may use it.
+pub(super) fn resolve(query: &Query, names: &Names<'_>, now: Option<i64>) -> Result<Filter, FilterError> {
     let group_by_status = group_by_status(query, names)?;
     let order_by = order_by(query, names)?;
-    let mut resolver = Resolver { names, mentions_division: false, words: 0 };
+    let mut resolver = Resolver { names, mentions_division: false, words: 0, now, mentions_now: false };
     let condition = query.condition.as_ref().map(|expr| resolver.condition(expr)).transpose()?;
     // Skip merging and the limit on comparisons for a printed filter. Both were applied to the user's original query,
     // and the conditions that the server has added since could push the filter over the limit.
@@ -101,7 +101,7 @@ pub(super) fn resolve(query: &Query, names: &Names<'_>) -> Result<Filter, Filter
         Names::Standalone(kind, _) => Some(only_division(kind.kind_and_division().1, condition)),
         Names::Namespace(_) | Names::Typed => condition,
     };
-    Ok(Filter { condition, group_by_status, order_by })
+    Ok(Filter { condition, group_by_status, order_by, now: now.filter(|_| resolver.mentions_now) })
 }
 
 fn group_by_status(query: &Query, names: &Names<'_>) -> Result<bool, FilterError> {
@@ -175,6 +175,8 @@ struct Resolver<'a> {
     mentions_division: bool,
     /// Number of words in the Text comparisons resolved so far.
     words: usize,
+    now: Option<i64>,
+    mentions_now: bool,
 }
 
 impl Resolver<'_> {
@@ -195,7 +197,15 @@ impl Resolver<'_> {
         let attribute = self.names.find(&test.name)?;
         self.mentions_division |= attribute.name == NAMESPACE_DIVISION;
         check_operator(&attribute, test)?;
-        let mut values = test.literals.iter().map(|literal| value(&attribute, &test.name, literal));
+        self.mentions_now |= test.literals.iter().any(|literal| matches!(literal, Literal::Now(_)));
+        let now = self.now;
+        let mut values = test.literals.iter().map(|literal| match literal {
+            Literal::Now(offset) if attribute.kind == Kind::Datetime => {
+                let now = now.ok_or_else(|| FilterError::NotSupported("NOW() in this query".into()))?;
+                Ok(Value::Time(i128::from(now) + i128::from(*offset)))
+            }
+            _ => value(&attribute, &test.name, literal),
+        });
         let mut next = || values.next().unwrap_or_else(|| Err(FilterError::Invalid("incomplete expression".into())));
         let check = match test.operator {
             Operator::Equal | Operator::NotEqual => match next()? {

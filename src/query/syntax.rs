@@ -5,9 +5,13 @@
 //! expr  := term {OR term}          term := factor {AND factor}          factor := NOT factor | (expr) | test
 //! test  := name (= != <> < <= > >=) value          | name [NOT] IN (value {, value})
 //!        | name [NOT] BETWEEN value AND value      | name [NOT] STARTS_WITH value          | name IS [NOT] NULL
+//!        | time (= != <> < <= > >=) name
+//! time  := (NOW() | (time)) {(+ | -) duration}     value := string | number | TRUE | FALSE | time
 //! ```
 //!
 //! The worker list and workflow rules have their own attributes, and evaluate this tree directly.
+
+mod now;
 
 use super::FilterError;
 use super::lex::{Keyword, Position, Token, malformed, tokenize};
@@ -86,6 +90,8 @@ pub enum Literal {
     Float(f64),
     /// `true` or `false`.
     Bool(bool),
+    /// `NOW()`, plus this many nanoseconds.
+    Now(i64),
 }
 
 /// A comparison operator.
@@ -175,8 +181,7 @@ impl Query {
         if text.len() > limits.bytes {
             return Err(FilterError::TooLarge { what: "bytes", limit: limits.bytes });
         }
-        let mut parser =
-            Parser { tokens: tokenize(text, limits.tokens)?.into_iter().peekable(), depth_left: limits.depth };
+        let mut parser = Parser { tokens: tokenize(text, limits.tokens)?.into_iter(), depth_left: limits.depth };
         let mut query = Self::default();
         if !matches!(parser.peek(), Token::End | Token::Keyword(Keyword::Group | Keyword::Order | Keyword::Limit)) {
             query.condition = Some(parser.expr()?);
@@ -203,13 +208,13 @@ impl Query {
 
 struct Parser {
     /// The remaining tokens. The last one is `Token::End`.
-    tokens: std::iter::Peekable<std::vec::IntoIter<(Position, Token)>>,
+    tokens: std::vec::IntoIter<(Position, Token)>,
     depth_left: usize,
 }
 
 impl Parser {
-    fn peek(&mut self) -> &Token {
-        self.tokens.peek().map_or(&Token::End, |(_, token)| token)
+    fn peek(&self) -> &Token {
+        self.tokens.as_slice().first().map_or(&Token::End, |(_, token)| token)
     }
 
     fn next(&mut self) -> (Position, Token) {
@@ -271,6 +276,8 @@ impl Parser {
         self.depth_left = depth_left;
         let factor = if self.eat(Keyword::Not) {
             Expr::Not(Box::new(self.factor()?))
+        } else if self.is_at_time() {
+            Expr::Test(self.reversed_test()?)
         } else if self.eat_token(&Token::Open) {
             let inner = self.expr()?;
             self.expect_token(&Token::Close)?;
@@ -358,6 +365,9 @@ impl Parser {
     }
 
     fn literal(&mut self) -> Result<Literal, FilterError> {
+        if self.is_at_time() {
+            return self.time();
+        }
         match self.next() {
             (_, Token::Text(text)) => Ok(Literal::Text(text)),
             (_, Token::Int(int)) => Ok(Literal::Int(int)),

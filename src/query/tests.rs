@@ -335,6 +335,41 @@ fn rejects_oversized_queries() {
 }
 
 #[test]
+fn now_is_replaced_by_the_time_of_the_query() {
+    const HOUR: i64 = 3_600_000_000_000;
+    let at = |query: &str| Filter::parse_at(query, &custom(), 48 * HOUR).map_err(|error| error.to_string());
+    let after = |hours: i64| format!("StartTime > {}", hours * HOUR);
+    for (query, same) in [
+        ("StartTime > now ( )", after(48)),
+        ("StartTime > NOW() - '1h'", after(47)),
+        ("StartTime > NOW()-3600000000000", after(47)),
+        ("StartTime > ((NOW()) - ('1d')) + '02:00:00'", after(26)),
+        ("NOW() + '1h' < StartTime", after(49)),
+        ("(NOW() - '1h') < StartTime", after(47)),
+        ("((NOW() - '1h') < StartTime)", after(47)),
+        ("NOT (NOW() < StartTime OR Amount = 1)", format!("NOT ({} OR Amount = 1)", after(48))),
+        ("CloseTime BETWEEN NOW() - '2d' AND NOW()", format!("CloseTime BETWEEN 0 AND {}", 48 * HOUR)),
+        ("CloseTime IN (NOW() - '2d', 5)", "CloseTime IN (0, 5)".into()),
+    ] {
+        assert_eq!(at(query), Ok(Filter { now: Some(48 * HOUR), ..parse(&same).expect(query) }), "{query}");
+    }
+    assert_eq!(at("WorkflowId = 'NOW()'").map(|filter| filter.now), Ok(None));
+    for (query, error) in [
+        ("WorkflowId = NOW()", "invalid value type for search attribute WorkflowId"),
+        ("ExecutionDuration > NOW()", "unexpected value type datetime"),
+        ("StartTime > NOW() - '1 week'", "invalid duration '1 week'"),
+        ("StartTime > NOW() - 1h", "syntax error"),
+        ("StartTime > NOW() * 2", "operator '*' after NOW()"),
+        ("StartTime > NOW(1)", "expected )"),
+        ("StartTime > NOW() + 9223372036854775807 + 1", "too long"),
+        ("NOW() BETWEEN StartTime AND CloseTime", "expected =, !="),
+    ] {
+        assert!(at(query).is_err_and(|found| found.contains(error)), "{query}: {:?}", at(query));
+    }
+    assert!(at(&"(".repeat(100_000)).is_err());
+}
+
+#[test]
 fn repeated_sort_keys_and_comparisons_are_merged() {
     let repeated = format!("ORDER BY Amount DESC, {}", vec!["RunId, Amount"; 20_000].join(","));
     assert_eq!(parse(&repeated), parse("ORDER BY Amount DESC, RunId"));
@@ -517,7 +552,7 @@ proptest! {
     ) {
         let mut order_by = order_by;
         order_by.dedup_by(|a, b| a.attribute == b.attribute);
-        let filter = Filter { condition, group_by_status, order_by };
+        let filter = Filter { condition, group_by_status, order_by, now: None };
         prop_assert_eq!(Filter::from_text(&filter.to_string()), Ok(filter.clone()));
         filter.matches(&execution());
     }

@@ -65,6 +65,7 @@ pub(super) fn statuses() -> impl Iterator<Item = Status> {
 }
 
 /// Converts a literal to a value of the attribute's type. `written_as` is the attribute's name in the query.
+/// The resolver converts `NOW()` itself, where the type allows it.
 pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) -> Result<Value, FilterError> {
     match attribute.name.as_str() {
         "ExecutionStatus" => return status(literal),
@@ -114,6 +115,7 @@ fn boolean(literal: &Literal) -> Option<bool> {
         Literal::Int(int) => int.to_string(),
         Literal::Float(float) => float.to_string(),
         Literal::Text(text) => text.to_ascii_lowercase(),
+        Literal::Now(_) => return None,
     };
     match text.as_str() {
         "1" | "true" => Some(true),
@@ -139,7 +141,7 @@ fn status(literal: &Literal) -> Result<Value, FilterError> {
             .ok()
             .and_then(|number| Status::try_from(number).ok())
             .map_or(Value::Int(*number), Value::Status)),
-        Literal::Float(_) | Literal::Bool(_) => Err(wrong_type(literal, "ExecutionStatus")),
+        Literal::Float(_) | Literal::Bool(_) | Literal::Now(_) => Err(wrong_type(literal, "ExecutionStatus")),
     }
 }
 
@@ -150,7 +152,7 @@ fn execution_duration(literal: &Literal) -> Result<Value, FilterError> {
             FilterError::Invalid(format!("invalid duration value for search attribute ExecutionDuration: {text}"))
         }),
         Literal::Float(nanos) => Ok(Value::Double(*nanos)),
-        Literal::Bool(_) => Err(wrong_type(literal, "ExecutionDuration")),
+        Literal::Bool(_) | Literal::Now(_) => Err(wrong_type(literal, "ExecutionDuration")),
     }
 }
 
@@ -164,6 +166,7 @@ fn describe(literal: &Literal) -> String {
         Literal::Int(int) => int.to_string(),
         Literal::Float(float) => float.to_string(),
         Literal::Bool(bool) => bool.to_string(),
+        Literal::Now(_) => "NOW()".into(),
     };
     format!("{value} (type: {})", type_name(literal))
 }
@@ -174,6 +177,7 @@ fn type_name(literal: &Literal) -> &'static str {
         Literal::Int(_) => "int64",
         Literal::Float(_) => "float64",
         Literal::Bool(_) => "bool",
+        Literal::Now(_) => "datetime",
     }
 }
 

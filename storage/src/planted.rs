@@ -90,6 +90,8 @@ bugs! {
     FailedUploadIgnored,
     /// The name of a deleted namespace is freed while a shard's leader may not know of the deletion.
     NameFreedEarly,
+    /// The deadlines that became due while their namespace was soft-deleted are not read again after its restore.
+    FrozenDeadlinesLost,
     /// A new leader processes requests although its metadata is older than the shard's last fence.
     FenceForgotten,
     /// A deployment's routing is reported as propagated while a shard's leader may still use the previous one.

@@ -7,10 +7,13 @@ from collections import Counter
 from datetime import timedelta
 
 from temporalio import activity, workflow
+from temporalio.api.enums.v1 import TaskQueueType
+from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest, UpdateTaskQueueConfigRequest
 from temporalio.common import Priority
+from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import NODES, PROGRAM, until
+from conftest import NODES, PROGRAM, rpc_error, until
 
 
 class Meter:
@@ -72,4 +75,41 @@ async def test_workers_stay_within_the_limits_and_a_stopped_key_blocks_no_other(
         return holds == ["key-limit", None] and described["status"]["running"] == 0
 
     await until(all_permits_are_free)
+    await until(lambda: limit("unset", "-t", name, "--all"))
+
+
+async def test_task_queue_config_sets_and_shows_the_limit_of_the_whole_queue(client, name):
+    service, activities = client.workflow_service, TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY
+
+    async def update(tasks, kind=activities):
+        request = UpdateTaskQueueConfigRequest(namespace="default", task_queue=name, task_queue_type=kind, identity="me")
+        request.update_queue_concurrency_limit.reason = "the database"
+        if tasks is not None:
+            request.update_queue_concurrency_limit.concurrency_limit.concurrent_tasks = tasks
+        return (await service.update_task_queue_config(request, retry=True)).config.queue_concurrency_limit
+
+    async def described():
+        request = DescribeTaskQueueRequest(namespace="default", task_queue={"name": name}, report_config=True)
+        request.task_queue_type = activities
+        response = await service.describe_task_queue(request, retry=True)
+        assert response.fairness_enabled
+        return response.config.queue_concurrency_limit
+
+    await until(lambda: limit("set", "-t", name, "--max=7", "--key=stopped=0"))
+    assert (await described()).concurrency_limit.concurrent_tasks == 7
+    config = await update(2)
+    assert (config.metadata.update_identity, config.metadata.reason) == ("me", "the database")
+    for invalid in [update(-1), update(2**31 - 1), update(1, TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW)]:
+        assert (await rpc_error(invalid))[0] == RPCStatusCode.INVALID_ARGUMENT
+    await update(None, TaskQueueType.TASK_QUEUE_TYPE_NEXUS)
+    assert await described() == config and config.concurrency_limit.concurrent_tasks == 2
+
+    meter = Meter()
+    options = dict(workflows=[FanOut], activities=[meter.measured], workflow_runner=UnsandboxedWorkflowRunner())
+    async with Worker(client, task_queue=name, **options):
+        await client.execute_workflow(FanOut.run, args=[1, ["a"] * 12], id=name, task_queue=name)
+    assert meter.peak["total"] <= 2 and "stopped" not in meter.peak
+
+    assert not (await update(None)).HasField("concurrency_limit")
+    assert not (await described()).HasField("concurrency_limit")
     await until(lambda: limit("unset", "-t", name, "--all"))

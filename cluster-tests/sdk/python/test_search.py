@@ -1,17 +1,25 @@
 """Search attributes: accepted value encodings, and how visibility queries match and return them."""
 
+from datetime import timedelta
+
 import pytest
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import IndexedValueType
 from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest, RemoveSearchAttributesRequest
 from temporalio.api.workflowservice.v1 import (
     DeleteWorkflowExecutionRequest,
+    DescribeBatchOperationRequest,
     GetSearchAttributesRequest,
     ListArchivedWorkflowExecutionsRequest,
     ListWorkflowExecutionsRequest,
+    StartBatchOperationRequest,
     StartWorkflowExecutionRequest,
+    UpdateWorkflowExecutionOptionsRequest,
 )
+from temporalio.common import Priority
 from temporalio.service import RPCError, RPCStatusCode
+
+from conftest import until
 
 
 async def test_queries_coerce_literals_and_match_list_encoded_values(client, clients, name):
@@ -47,6 +55,62 @@ async def test_queries_coerce_literals_and_match_list_encoded_values(client, cli
         await client.operator_service.remove_search_attributes(
             RemoveSearchAttributesRequest(namespace=client.namespace, search_attributes=[word, number])
         )
+
+
+async def test_now_keeps_its_value_across_pages_and_in_a_batch_job(client, clients, name):
+    async def start(number):
+        await client.start_workflow("Idle", id=f"{name}-{number}", task_queue=name)
+
+    for number in range(2):
+        await start(number)
+    own = f"TaskQueue = '{name}'"
+    assert (await client.count_workflows(f"{own} AND (NOW() - '1h') < StartTime")).count == 2
+    assert (await client.count_workflows(f"{own} AND StartTime < NOW() - '1h'")).count == 0
+
+    # A run that starts after the first page would be on the last one, if the time moved.
+    query = f"{own} AND StartTime <= NOW() ORDER BY StartTime"
+    request, listed = ListWorkflowExecutionsRequest(namespace="default", query=query, page_size=1), []
+    for number, node in enumerate(clients):
+        page = await node.workflow_service.list_workflow_executions(request, retry=True)
+        listed += [run.execution.workflow_id for run in page.executions]
+        request.next_page_token = page.next_page_token
+        await start(2 + number)
+    assert listed == [f"{name}-0", f"{name}-1"] and not request.next_page_token
+
+    query = f"{own} AND StartTime BETWEEN NOW() - '1h' AND NOW()"
+    job = StartBatchOperationRequest(namespace="default", job_id=name, reason="old", visibility_query=query)
+    job.termination_operation.SetInParent()
+    await client.workflow_service.start_batch_operation(job)
+
+    async def terminated_all():
+        describe = DescribeBatchOperationRequest(namespace="default", job_id=name)
+        return (await client.workflow_service.describe_batch_operation(describe, retry=True)).complete_operation_count == 5
+
+    await until(terminated_all)
+
+
+async def test_priority_key_is_searchable_and_follows_an_update(client, name):
+    async def found(condition, list_runs=client.list_workflows):
+        runs = list_runs(f"TaskQueue = '{name}' AND {condition}")
+        return [getattr(run, "id", None) or run.activity_id async for run in runs]
+
+    for key in [1, 4, None]:
+        await client.start_workflow("Idle", id=f"{name}-{key}", task_queue=name, priority=Priority(priority_key=key))
+    assert await found("TemporalPriorityKey = 1") == [f"{name}-1"]
+    assert await found("TemporalPriorityKey IS NULL") == [f"{name}-None"]
+    update = UpdateWorkflowExecutionOptionsRequest(
+        namespace="default",
+        workflow_execution={"workflow_id": f"{name}-1"},
+        workflow_execution_options={"priority": {"priority_key": 5}},
+        update_mask={"paths": ["priority"]},
+    )
+    await client.workflow_service.update_workflow_execution_options(update, retry=True)
+    await client.get_workflow_handle(f"{name}-4").terminate()
+    assert await found("TemporalPriorityKey > 1 ORDER BY TemporalPriorityKey") == [f"{name}-4", f"{name}-1"]
+
+    options = dict(start_to_close_timeout=timedelta(hours=1), priority=Priority(priority_key=2))
+    await (await client.start_activity("idle", id=name, task_queue=name, **options)).terminate()
+    assert await found("TemporalPriorityKey = 2", client.list_activities) == [name]
 
 
 async def test_get_search_attributes_includes_system_and_preallocated_fields(client):

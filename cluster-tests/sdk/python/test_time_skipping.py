@@ -1,6 +1,7 @@
 """Time skipping: the test service, launched by the SDK's test environment, and the settings of a single workflow."""
 
 import asyncio
+import contextlib
 import functools
 from datetime import datetime, timedelta, timezone
 
@@ -19,10 +20,11 @@ from temporalio.api.workflowservice.v1 import (
     UpdateWorkflowExecutionOptionsRequest,
 )
 from temporalio.client import Schedule, ScheduleActionStartWorkflow, ScheduleIntervalSpec, ScheduleSpec
+from temporalio import common
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ApplicationError
+from temporalio.exceptions import ActivityError, ApplicationError
 from temporalio.service import RPCStatusCode
-from temporalio.testing import WorkflowEnvironment
+from temporalio.testing import TimeSkipper, WorkflowEnvironment
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from conftest import PROGRAM, free_port, launch, rpc_error, until
@@ -83,6 +85,21 @@ class Abandons:
         await workflow.start_child_workflow(Sleeps.run, 1, parent_close_policy=workflow.ParentClosePolicy.ABANDON)
 
 
+@workflow.defn
+class Outwaits:
+    """Abandons a child without a worker, and returns the hours until an activity without a worker times out."""
+
+    @workflow.run
+    async def run(self) -> int:
+        began, abandon = workflow.now(), workflow.ParentClosePolicy.ABANDON
+        await workflow.start_child_workflow(Sleeps.run, 1, id="orphan", task_queue="nobody", parent_close_policy=abandon)
+        timeouts = dict(schedule_to_start_timeout=HOUR, start_to_close_timeout=HOUR)
+        with contextlib.suppress(ActivityError):
+            await workflow.execute_activity("missing", task_queue="nobody", **timeouts)
+        await workflow.sleep(DAY)
+        return (workflow.now() - began) // HOUR
+
+
 @service_handler
 class Naps:
     """A Nexus service whose operation fails once, and then starts a workflow that sleeps."""
@@ -116,7 +133,7 @@ def make_worker(client, queue, *activities):
     return Worker(
         client,
         task_queue=queue,
-        workflows=[Sleeps, Subscription, Calls, Abandons, CallsNexus],
+        workflows=[Sleeps, Subscription, Calls, Abandons, CallsNexus, Outwaits],
         nexus_service_handlers=[Naps()],
         activities=[succeed_on_third_attempt, *activities],
         workflow_runner=UnsandboxedWorkflowRunner(),
@@ -141,7 +158,7 @@ def naps_endpoint(client, name):
 
 
 async def start_skipping(client, name, workflow_type, **fields):
-    """Starts a workflow that skips time. The SDK has no option for this yet."""
+    """Starts a workflow that skips time."""
     fields.setdefault("time_skipping_config", TimeSkippingConfig(enabled=True))
     fields.update(workflow_type={"name": workflow_type}, task_queue={"name": name})
     request = StartWorkflowExecutionRequest(namespace="default", workflow_id=name, request_id=name, **fields)
@@ -214,6 +231,51 @@ async def test_test_server_is_not_held_back_by_work_that_has_ended(env, name):
         assert await days_skipped(env) >= 12
 
 
+async def test_test_server_goes_on_without_tasks_that_nobody_polls(name, capfd):
+    start = functools.partial(WorkflowEnvironment.start_time_skipping, test_server_existing_path=PROGRAM)
+    async with await launch(start) as env, make_worker(env.client, name):
+        assert await env.client.execute_workflow(Outwaits.run, id=name, task_queue=name) == 25
+    warnings = [line for line in capfd.readouterr().err.splitlines() if "no worker takes this task" in line]
+    assert [sum(id in line and "nobody" in line for line in warnings) for id in [name, "orphan"]] == [1, 1], warnings
+
+
+async def test_sdk_fast_forwards_workflows_and_schedules_on_a_development_server(name):
+    start = functools.partial(WorkflowEnvironment.start_time_skipping_v2, dev_server_existing_path=PROGRAM)
+    async with await launch(start) as env, make_worker(env.client, name):
+        with env.with_time_skipping_disabled():
+            handle = await env.client.start_workflow(Sleeps.run, 30, id=name, task_queue=name)
+        assert await env.fast_forward(handle, 10 * DAY)
+        assert round((await env.get_current_time(handle) - datetime.now(timezone.utc)) / DAY) == 10
+        await env.fast_forward(handle)
+        assert await handle.result() == 30
+
+        # The first action is in twelve hours. Each workflow sleeps for a week on its own clock, and so skips none.
+        offset = (datetime.now(timezone.utc) + 12 * HOUR - datetime.fromtimestamp(0, timezone.utc)) % DAY
+        spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every=DAY, offset=timedelta(seconds=offset.seconds))])
+        action = ScheduleActionStartWorkflow(Sleeps.run, 7, id="scheduled", task_queue=name)
+        schedule = await env.client.create_schedule(name, Schedule(action=action, spec=spec))
+        status, _ = await rpc_error(env.set_schedule_time_skipping_config(schedule, common.TimeSkippingConfig()))
+        assert status == RPCStatusCode.INVALID_ARGUMENT, "a schedule has no end to skip to"
+        for step, days in [(3, 3), (2, 5)]:
+            assert await env.fast_forward_schedule(schedule, step * DAY)
+            info = (await schedule.describe()).info
+            assert info.num_actions == await completed(env.client, "scheduled") == days
+            assert round((info.time_skipping_info.current_time - datetime.now(timezone.utc)) / DAY) == days
+        starts = sorted([run.start_time async for run in env.client.list_workflows("WorkflowId STARTS_WITH 'sched'")])
+        assert [round((start - starts[0]) / DAY) for start in starts] == [0, 1, 2, 3, 4]
+
+        # A schedule without actions is not removed on the way.
+        empty = await env.client.create_schedule("empty", Schedule(action=action, spec=ScheduleSpec()))
+        assert await env.fast_forward_schedule(empty, 30 * DAY)
+
+
+async def test_schedules_skip_no_time_on_a_cluster_by_default(client, name):
+    action = ScheduleActionStartWorkflow(Sleeps.run, 0, id=name, task_queue=name)
+    schedule = await client.create_schedule(name, Schedule(action=action, spec=ScheduleSpec()))
+    assert (await rpc_error(TimeSkipper(client).fast_forward_schedule(schedule, DAY)))[0] == RPCStatusCode.PERMISSION_DENIED
+    await schedule.delete()
+
+
 async def test_cluster_has_no_test_service(client):
     status, _ = await rpc_error(client.test_service.get_current_time(Empty()))
     assert status == RPCStatusCode.UNIMPLEMENTED
@@ -258,9 +320,14 @@ async def test_workflow_skips_time_on_a_cluster(client, worker_client, name):
         assert await handle.result() == [32, 7]
 
 
+async def test_newer_name_of_the_setting_applies(name):
+    async with server("system.workflowTimeSkippingEnabled=false") as (client, _):
+        assert (await rpc_error(start_skipping(client, name, "Sleeps")))[0] == RPCStatusCode.UNIMPLEMENTED
+
+
 async def test_metrics_count_skips(name):
     port = free_port()
-    async with server("frontend.WorkflowTimeSkippingEnabled=true", flags=[f"--metrics-port={port}"]) as (client, _):
+    async with server(flags=[f"--metrics-port={port}"]) as (client, _):
         await start_skipping(client, name, "Sleeps", workflow_start_delay=DAY)
         metric = "execution_time_skipping_transitioned_count"
         await until(lambda: asyncio.to_thread(counter, port, metric))

@@ -35,6 +35,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         | Bug::StaleRetention
         | Bug::NameFreedEarly
         | Bug::FenceForgotten => &["isolation"],
+        Bug::FrozenDeadlinesLost => &["soft-deletion"],
         Bug::UncommittedTailDropped | Bug::SendSequenceReused => &["recovery"],
         Bug::UnreadMessageOvertaken | Bug::BacklogTailForgotten | Bug::SweepSkipsNamespaces => &["backlogs"],
         Bug::BufferedDeleteCanceled => &["coalescing"],

@@ -287,7 +287,7 @@ pub fn activity(id: &str, input: &str) -> Command {
     command(CommandType::ScheduleActivityTask, attributes)
 }
 
-fn timer(id: &str, ms: u64) -> Command {
+pub fn timer(id: &str, ms: u64) -> Command {
     let attributes = StartTimerCommandAttributes { timer_id: id.to_string(), start_to_fire_timeout: millis(ms) };
     command(CommandType::StartTimer, CommandAttributes::StartTimerCommandAttributes(attributes))
 }

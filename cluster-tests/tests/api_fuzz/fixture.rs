@@ -40,7 +40,7 @@ impl Tenant {
     pub async fn register(client: &Client, method: &MethodDescriptor) -> anyhow::Result<Self> {
         // These namespaces may outlive the test: a generated deletion may have a delay, and the target of a Nexus
         // endpoint cannot be deleted.
-        let is_kept = method.name() == "DeleteNamespace" || method.name().contains("NexusEndpoint");
+        let is_kept = method.name().ends_with("DeleteNamespace") || method.name().contains("NexusEndpoint");
         let prefix = if is_kept { "kept-" } else { TENANT_PREFIX };
         let name = format!("{prefix}{}", unique());
         let namespace = || name.clone();

@@ -184,7 +184,7 @@ impl Guard {
 
     /// Returns whether calls of `method` are authorized or recorded.
     fn watches(&self, method: Method) -> bool {
-        self.is_enforcing() || (self.audit.is_some() && (method.is_audited() || method.may_replace_run()))
+        self.is_enforcing() || (self.audit.is_some() && (method.is_audited() || method.may_be_audited()))
     }
 
     fn needs_credentials(&self, method: Method) -> bool {
@@ -303,7 +303,7 @@ impl Caller {
     /// `RESOURCE_EXHAUSTED` if the tenant makes too many audited calls, or `UNAVAILABLE` if the record cannot be
     /// written. The call must then not proceed.
     pub async fn begin(&self, namespace: &str, ids: TargetIds) -> Result<(), Rejection> {
-        let is_audited = self.method.is_audited() || (self.method.may_replace_run() && !ids.is_empty());
+        let is_audited = self.method.is_audited() || (self.method.may_be_audited() && !ids.is_empty());
         let Some(audit) = self.guard.audit.as_ref().filter(|_| is_audited) else { return Ok(()) };
         let tenant = self.tenant().map(|own| if namespace.is_empty() { own } else { xxh3_64(namespace.as_bytes()) });
         let call = audit.begin(self.event(Outcome::Started, namespace, &ids, ""), tenant).await?;

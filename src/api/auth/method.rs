@@ -87,9 +87,16 @@ impl Method {
         })
     }
 
-    /// Returns whether a call can terminate a run to make room for its own. It is recorded if it asks for that.
-    pub fn may_replace_run(&self) -> bool {
-        matches!(self.name, "StartWorkflowExecution" | "SignalWithStartWorkflowExecution" | "ExecuteMultiOperation")
+    /// Returns whether a call is recorded only for some requests: a start that would terminate a run to make room for
+    /// its own, or a change of a concurrency limit.
+    pub fn may_be_audited(&self) -> bool {
+        matches!(
+            self.name,
+            "StartWorkflowExecution"
+                | "SignalWithStartWorkflowExecution"
+                | "ExecuteMultiOperation"
+                | "UpdateTaskQueueConfig"
+        )
     }
 
     /// Returns the path of the method's gRPC requests.

@@ -7,8 +7,8 @@
 //!    authenticated, RPCs without a handler, unsupported client versions and expired deadlines, in that order.
 //! 2. [`Admission::run`] wraps the rest of the call in its tracing span, metrics, deadline, panic guard and memory
 //!    scope. The transport reads the request inside it.
-//! 3. [`AdmittedCall::handle`] takes the typed request. It authorizes the call, applies the node's rate limit to
-//!    cluster-wide RPCs, passes the metadata read barrier if the RPC needs it, and runs the handler.
+//! 3. [`AdmittedCall::handle`] takes the typed request. It authorizes the call, screens its fields, applies the node's
+//!    rate limit to cluster-wide RPCs, passes the metadata read barrier if the RPC needs it, and runs the handler.
 //!    [`AdmittedCall::handle_encoded`] does the same for protobuf bytes, after checking their shape and charging their
 //!    memory.
 //!
@@ -20,6 +20,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bristlecone_base::live_charts::CallRecord;
+use bristlecone_base::memory::shape::{Screen, Seen};
 use bristlecone_base::memory::{self, CallMemory, Priority};
 use bristlecone_base::node_health::quorum;
 use bristlecone_base::prometheus;
@@ -39,6 +40,7 @@ use super::rates::Quota;
 use super::rpcs::{
     Action, EncodedHandler, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, UnhandledRequest,
 };
+use super::screen::{Findings, Screened};
 use super::traced::CallTrace;
 use super::{Call, CallMetadata, Frontend, Result, actions, errors, hold, version};
 use crate::auth::{Caller, Credentials, Origin, Refusal, Requirement};
@@ -81,6 +83,7 @@ pub struct AdmittedCall {
     call: Call,
     memory: CallMemory,
     trace: CallTrace,
+    findings: Findings,
 }
 
 impl Endpoint {
@@ -126,7 +129,7 @@ impl Endpoint {
         let (policy, encoded_handler): (_, EncodedHandler) = match &rpc.action {
             Action::Handle(policy, handler) => (policy, *handler),
             Action::Reject(_) if caller.is_some() => {
-                (&UNHANDLED, |call, bytes| encoded::handle(bytes, |request| call.reject(request)))
+                (&UNHANDLED, |call, bytes| encoded::handle(bytes, (), |(), request| call.reject(request)))
             }
             Action::Reject(rejection) => return Err(rejection(rpc.name)),
         };
@@ -147,6 +150,7 @@ impl Endpoint {
             call: call.clone(),
             memory: CallMemory::new(frontend.memory(), policy.priority),
             trace,
+            findings: Findings::new(frontend.meta().cluster.feature_level),
         })
     }
 }
@@ -190,6 +194,11 @@ impl AdmittedCall {
         self.caller.as_deref().is_some_and(Caller::is_guest)
     }
 
+    /// Notes a parameter of an HTTP request that sets no field.
+    pub(crate) fn note_unknown_parameter(&mut self, name: &str) {
+        self.findings.note_parameter(name);
+    }
+
     /// Checks and decodes a protobuf request, [handles](Self::handle) it, and encodes the response.
     pub fn handle_encoded(self, request: Bytes) -> EncodedResponse {
         let (handler, trace) = (self.encoded_handler, self.trace.clone());
@@ -207,9 +216,9 @@ impl AdmittedCall {
     /// - `PERMISSION_DENIED`: the caller lacks a permission.
     /// - `RESOURCE_EXHAUSTED`: a rate limit or memory limit is reached.
     /// - `UNAVAILABLE`: the node could not confirm that its metadata is current, or the cluster is held.
-    /// - Any rejection from the handler.
+    /// - Any rejection from `screen.rs` or from the handler.
     pub async fn handle<Q: RpcRequest>(self, request: Q) -> Result<Q::Response> {
-        let Self { rpc, caller, policy, frontend, call, trace, .. } = self;
+        let Self { rpc, caller, policy, frontend, call, trace, findings, .. } = self;
         debug_assert_eq!(rpc.name, Q::RPC, "the request belongs to another endpoint");
         if let Some(caller) = &caller {
             // Boxed, so that it does not enlarge every call while authorization is off.
@@ -229,6 +238,11 @@ impl AdmittedCall {
                 memory::assign(&tenant.to_string(), Some(Priority::Waiter))?;
             }
             frontend.admit_to_node()?;
+        }
+        if !findings.is_empty() {
+            let screened =
+                Screened { operation: rpc.name, namespace: name.unwrap_or_default(), client: &call.client_name };
+            Box::pin(frontend.screen(findings, (Q::PACKAGE, Q::NAME), screened)).await?;
         }
         let is_cli = call.is_cli();
         let adapt = |rejection| {
@@ -250,7 +264,7 @@ impl AdmittedCall {
             if policy.long_poll == LongPoll::Task {
                 Ok(Q::Response::default())
             } else {
-                Err(errors::namespace_not_found(&namespace.record.name))
+                Err(frontend.deleted_meanwhile(&namespace.record))
             }
         };
         let revoked = async {
@@ -296,6 +310,12 @@ impl AdmittedCall {
             Action::Reject(rejection) => rejection(rpc.name),
             Action::Handle(..) => errors::unimplemented(rpc.name),
         })
+    }
+}
+
+impl Screen for AdmittedCall {
+    fn keeps(&mut self, field: &Seen<'_>) -> bool {
+        self.findings.keeps(field)
     }
 }
 

@@ -70,7 +70,8 @@ impl Frontend {
         token: &[u8],
     ) -> Result<Page> {
         let rows_max = self.archived_page_rows(namespace, page_size)?;
-        let filter = visibility::parse(query, namespace)?;
+        let filter = visibility::parse(query, namespace, self.query_time(token))?;
+        let now = filter.now;
         // The prefix keeps the tokens of the two kinds of list apart.
         let query_hash = xxhash_rust::xxh3::xxh3_64(format!("archived {filter}").as_bytes());
         let after = match token {
@@ -91,7 +92,7 @@ impl Frontend {
         }
         let seal = |next: Position| {
             let (after, namespace_id) = (encode_position(&next), namespace.id.clone());
-            self.tokens().seal(&ListPageToken { after, namespace_id, query_hash })
+            self.tokens().seal(&ListPageToken { after, namespace_id, query_hash, now })
         };
         let info = |hit: archive::Hit| Some(visibility::info(hit.record.visibility?, &hit.search_attributes));
         let executions = page.hits.into_iter().filter_map(info).collect();

@@ -19,6 +19,7 @@ use super::authorization::Confinement;
 use super::deployments::ChangeGates;
 use super::freshness::PacedBarriers;
 use super::rates::{Quota, Rates, Tokens};
+use super::screen::FieldLog;
 use super::starts::{Start, Starts};
 use super::updates::StartedRuns;
 use super::waits::{WaitLimiter, WaitPermit};
@@ -62,15 +63,26 @@ struct Inner {
     barriers: PacedBarriers,
     change_gates: ChangeGates,
     started_runs: StartedRuns,
+    field_log: FieldLog,
 }
 
 impl Frontend {
     /// Creates a frontend with its own rate limits and counters.
     pub fn new(backends: Backends) -> Self {
         let draining = watch::Sender::new(false);
-        let (rates, waits, starts, barriers, change_gates, started_runs) = Default::default();
+        let (rates, waits, starts, barriers, change_gates, started_runs, field_log) = Default::default();
         Self {
-            inner: Arc::new(Inner { backends, draining, rates, waits, starts, barriers, change_gates, started_runs }),
+            inner: Arc::new(Inner {
+                backends,
+                draining,
+                rates,
+                waits,
+                starts,
+                barriers,
+                change_gates,
+                started_runs,
+                field_log,
+            }),
             call: None,
         }
     }
@@ -205,6 +217,10 @@ impl Frontend {
 
     pub(super) fn started_runs(&self) -> &StartedRuns {
         &self.inner.started_runs
+    }
+
+    pub(super) fn field_log(&self) -> &FieldLog {
+        &self.inner.field_log
     }
 
     pub(super) fn paced_barriers(&self) -> &PacedBarriers {

@@ -20,15 +20,16 @@ const SHORT_REQUEST_BYTES: usize = 64 << 10;
 /// A future that resolves to an encoded response or a rejection.
 pub(crate) type EncodedResponse = BoxFuture<'static, Result<Vec<u8>>>;
 
-/// Checks and decodes `request`, passes it to `handler`, and encodes the response.
-pub(crate) fn handle<Q, A, W>(request: Bytes, handler: impl FnOnce(Q) -> W) -> EncodedResponse
+/// Checks `request` with `screen`, decodes it, passes both to `handler`, and encodes the response.
+pub(crate) fn handle<S, Q, A, W>(request: Bytes, mut screen: S, handler: impl FnOnce(S, Q) -> W) -> EncodedResponse
 where
+    S: shape::Screen,
     Q: Message + Name + Default,
     A: Message + 'static,
     W: Future<Output = Result<A>> + Send + 'static,
 {
-    match decode(request, size_of::<W>()) {
-        Ok(request) => handler(request).map(|response| encode(&response?)).boxed(),
+    match decode(request, &mut screen, size_of::<W>()) {
+        Ok(request) => handler(screen, request).map(|response| encode(&response?)).boxed(),
         Err(rejection) => std::future::ready(Err(rejection)).boxed(),
     }
 }
@@ -46,8 +47,12 @@ pub(super) fn offload_if_large(
     std::future::poll_fn(move |context| compute(|| work.poll_unpin(context))).boxed()
 }
 
-fn decode<Q: Message + Name + Default>(bytes: Bytes, handler_bytes: usize) -> Result<Q> {
-    let checked = shape::check::<Q>(bytes)?;
+fn decode<Q: Message + Name + Default>(
+    bytes: Bytes,
+    screen: &mut dyn shape::Screen,
+    handler_bytes: usize,
+) -> Result<Q> {
+    let checked = shape::check_screened(Q::PACKAGE, Q::NAME, bytes, screen)?;
     // Each attempt to reach the shard clones the request. The clone shares the payloads, so they are not counted again.
     let copy_bytes = checked.decoded_bytes.saturating_sub(checked.bytes.len());
     memory::charge_request(checked.decoded_bytes, copy_bytes + handler_bytes + CALL_BYTES)?;

@@ -38,6 +38,7 @@ mod poll;
 mod rates;
 pub mod rpcs;
 mod schedules;
+mod screen;
 mod search_attributes;
 mod standalone;
 mod starts;

@@ -70,6 +70,24 @@ impl Frontend {
         self.admitted(self.find_namespace_by_id(id)?)
     }
 
+    /// Resolves the namespace of an operator's request, which must set exactly one of the two. It may be in any state.
+    pub(super) fn namespace_by_name_or_id(&self, name: &str, id: &str) -> Result<Arc<NamespaceEntry>> {
+        match (name, id) {
+            ("", "") => Err(errors::namespace_not_set()),
+            (name, "") => self.any_namespace(name),
+            ("", id) => self.namespace_by_id(id),
+            _ => Err(reply::invalid_argument("Only one of namespace name or Id should be set on request.")),
+        }
+    }
+
+    /// Returns the error for a call that was waiting in a namespace when it was deleted.
+    pub(super) fn deleted_meanwhile(&self, namespace: &record::Namespace) -> Rejection {
+        match self.meta().namespace_by_id(&namespace.id).filter(|now| now.record.state() != NamespaceState::Deleted) {
+            Some(now) => errors::namespace_in_wrong_state(&now.record, &USABLE),
+            None => errors::namespace_not_found(&namespace.name),
+        }
+    }
+
     fn admitted(&self, namespace: Arc<NamespaceEntry>) -> Result<Arc<NamespaceEntry>> {
         self.admit_to(&namespace).map(|()| namespace)
     }

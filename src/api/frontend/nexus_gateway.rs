@@ -19,6 +19,8 @@ use bristlecone_engine::nexus::{
 };
 use bristlecone_machine::reply::{code, invalid_argument};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::errordetails::v1::NamespaceInvalidStateFailure;
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Variant as EndpointTarget;
 use bristlecone_proto::temporal::api::nexus::v1::request::Variant;
@@ -258,6 +260,12 @@ impl NexusCall {
         match rejection.code {
             code::NOT_FOUND => HandlerError::new(ErrorType::NotFound, missing),
             code::RESOURCE_EXHAUSTED => HandlerError::exposing(&rejection),
+            // The namespace may be restored, and an operation's result must not be lost by then.
+            _ if freshness::detail::<NamespaceInvalidStateFailure>(&rejection)
+                .is_some_and(|it| it.state() == NamespaceState::SoftDeleted) =>
+            {
+                HandlerError::new(ErrorType::Unavailable, "service unavailable")
+            }
             _ => HandlerError::concealing(&rejection),
         }
     }

@@ -88,15 +88,17 @@ impl Frontend {
         Ok(is_newer)
     }
 
-    /// Parses a visibility query on standalone executions of one kind.
+    /// Parses a visibility query on standalone executions of one kind. `token` is the request's page token, if any.
     pub(super) fn standalone_filter(
         &self,
         kind: Standalone,
         query: &str,
         namespace: &record::Namespace,
+        token: &[u8],
     ) -> Result<Filter> {
         let _parsing = memory::scratch(query::parsing_bytes(query))?;
-        Filter::parse_for(kind, query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
+        Filter::parse_for(kind, query, &namespace.search_attributes, self.query_time(token))
+            .map_err(|error| errors::bad_query(&error))
     }
 
     /// Returns when a long poll on a standalone execution of this kind ends.

@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! A page token holds the sort key of the last row returned, the namespace id and a hash of the query, so it is valid
-//! only for that query. Every full page has a token, so the last page may be empty.
+//! only for that query. It also holds the time of `NOW()`, which is therefore the same on all pages. Every full page has
+//! a token, so the last page may be empty.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +47,7 @@ impl Frontend {
         token: &[u8],
     ) -> Result<Page> {
         let namespace = self.namespace(namespace)?;
-        let filter = parse(query, &namespace.record)?;
+        let filter = parse(query, &namespace.record, self.query_time(token))?;
         self.list_by_filter(call, &namespace.record, &filter, page_size, token).await
     }
 
@@ -75,6 +76,7 @@ impl Frontend {
                 after: last.sort_key.clone(),
                 namespace_id: namespace.id.clone(),
                 query_hash,
+                now: filter.now,
             }),
             _ => Bytes::new(),
         };
@@ -91,7 +93,7 @@ impl Frontend {
         query: &str,
     ) -> Result<CountWorkflowExecutionsResponse> {
         let namespace = self.namespace(namespace)?;
-        let filter = parse(query, &namespace.record)?;
+        let filter = parse(query, &namespace.record, self.query_time(&[]))?;
         self.count_by_filter(call, &namespace.record, &filter).await
     }
 
@@ -111,6 +113,14 @@ impl Frontend {
         let groups: Vec<AggregationGroup> =
             names.filter_map(|name| Some(group(&name, *counted.groups.get(&name)?))).collect();
         Ok(CountWorkflowExecutionsResponse { count: groups.iter().map(|group| group.count).sum(), groups })
+    }
+
+    /// Returns the value of `NOW()` in Unix nanoseconds, for a request with this page token, which may be empty.
+    pub(super) fn query_time(&self, token: &[u8]) -> i64 {
+        let of_first_page = Some(token)
+            .filter(|token| !token.is_empty())
+            .and_then(|token| self.tokens().open::<ListPageToken>(token).ok()?.now);
+        of_first_page.unwrap_or_else(|| self.test_clock().map_or_else(|| self.wall(), |clock| clock.now()))
     }
 
     /// Returns the position in a page token, which must belong to this namespace and query.
@@ -164,10 +174,10 @@ fn is_set(time: &Timestamp) -> bool {
     time.seconds > YEAR_ONE_SECONDS || (time.seconds == YEAR_ONE_SECONDS && time.nanos > 0)
 }
 
-/// Parses a query with the namespace's search attributes.
-pub(super) fn parse(query: &str, namespace: &record::Namespace) -> std::result::Result<Filter, Rejection> {
+/// Parses a query with the namespace's search attributes. `now` comes from [`Frontend::query_time`].
+pub(super) fn parse(query: &str, namespace: &record::Namespace, now: i64) -> std::result::Result<Filter, Rejection> {
     let _parsing = memory::scratch(query::parsing_bytes(query))?;
-    Filter::parse(query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
+    Filter::parse_at(query, &namespace.search_attributes, now).map_err(|error| errors::bad_query(&error))
 }
 
 fn group(status: &str, count: i64) -> AggregationGroup {

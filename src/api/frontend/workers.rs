@@ -33,15 +33,15 @@ impl Frontend {
     }
 }
 
-/// Returns the workers that match the query. An empty query matches all.
-pub(super) fn matching(query: &str, mut workers: Vec<WorkerHeartbeat>) -> Result<Vec<WorkerHeartbeat>> {
+/// Returns the workers that match the query. An empty query matches all. `now` is the value of `NOW()`.
+pub(super) fn matching(query: &str, mut workers: Vec<WorkerHeartbeat>, now: i64) -> Result<Vec<WorkerHeartbeat>> {
     let _parsing = memory::scratch(query::parsing_bytes(query))?;
     let query = Query::parse_predicate(query).map_err(|error| {
         let text = error.to_string().replacen("malformed SQL query", "malformed query", 1);
         reply::invalid_argument(text)
     })?;
     if let Some(condition) = query.condition {
-        workers.retain(|worker| matches(&condition, worker) == Some(true));
+        workers.retain(|worker| matches(&condition, worker, now) == Some(true));
     }
     Ok(workers)
 }
@@ -67,22 +67,22 @@ pub(super) fn summary(worker: &WorkerHeartbeat) -> WorkerListInfo {
 }
 
 /// Evaluates a condition. Returns `None` if the condition is invalid.
-fn matches(condition: &Expr, worker: &WorkerHeartbeat) -> Option<bool> {
+fn matches(condition: &Expr, worker: &WorkerHeartbeat, now: i64) -> Option<bool> {
     match condition {
-        Expr::And(all) => short_circuit(false, all, worker),
-        Expr::Or(any) => short_circuit(true, any, worker),
+        Expr::And(all) => short_circuit(false, all, worker, now),
+        Expr::Or(any) => short_circuit(true, any, worker, now),
         Expr::Not(_) => None,
         Expr::Test(test) => match attribute(&test.name, worker)? {
             Attribute::Text(text) => matches_text(&text, test),
-            Attribute::Time(time) => matches_time(time, test),
+            Attribute::Time(time) => matches_time(time, test, now),
         },
     }
 }
 
 /// Evaluates operands in order, stopping at the first that is invalid or evaluates to `decisive`.
-fn short_circuit(decisive: bool, operands: &[Expr], worker: &WorkerHeartbeat) -> Option<bool> {
+fn short_circuit(decisive: bool, operands: &[Expr], worker: &WorkerHeartbeat, now: i64) -> Option<bool> {
     for operand in operands {
-        if matches(operand, worker)? == decisive {
+        if matches(operand, worker, now)? == decisive {
             return Some(decisive);
         }
     }
@@ -122,8 +122,8 @@ fn matches_text(text: &str, test: &Test) -> Option<bool> {
 }
 
 /// Evaluates a condition on a time. An unset time compares as the Unix epoch, and fails `BETWEEN` and `NOT BETWEEN`.
-fn matches_time(time: Option<i64>, test: &Test) -> Option<bool> {
-    let bounds: Vec<i64> = test.literals.iter().map(time_of).collect::<Option<_>>()?;
+fn matches_time(time: Option<i64>, test: &Test, now: i64) -> Option<bool> {
+    let bounds: Vec<i64> = test.literals.iter().map(|literal| time_of(literal, now)).collect::<Option<_>>()?;
     let ordered = |bound: i64, wanted: fn(Ordering) -> bool| Some(wanted(time.unwrap_or(0).cmp(&bound)));
     match (test.operator, bounds.as_slice()) {
         (Operator::IsNull, _) => Some(time.is_none()),
@@ -140,10 +140,11 @@ fn matches_time(time: Option<i64>, test: &Test) -> Option<bool> {
     }
 }
 
-fn time_of(literal: &Literal) -> Option<i64> {
+fn time_of(literal: &Literal, now: i64) -> Option<i64> {
     match literal {
         Literal::Text(text) => parse_datetime(text),
         Literal::Int(nanos) => Some(*nanos),
+        Literal::Now(offset) => Some(now.saturating_add(*offset)),
         Literal::Float(_) | Literal::Bool(_) => None,
     }
 }
@@ -169,7 +170,7 @@ mod tests {
 
     fn keys(query: &str) -> std::result::Result<Vec<String>, String> {
         let workers = vec![worker("a", "orders", 10), worker("b", "mail", 20)];
-        let kept = matching(query, workers).map_err(|rejection| rejection.message)?;
+        let kept = matching(query, workers, 0).map_err(|rejection| rejection.message)?;
         Ok(kept.into_iter().map(|worker| worker.worker_instance_key).collect())
     }
 

@@ -13,12 +13,15 @@ use std::time::Duration;
 use bristlecone_base::traces::{Span, Tracer, propagation};
 use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer, SERVICE_NAME};
 use bristlecone_proto::admin::*;
+use http_body_util::{BodyExt, Full};
 use tokio::time::Instant;
+use tonic::body::Body;
 use tonic::{Request, Response, Status};
 
 use super::service::OTHER_REQUEST_BYTES_MAX;
-use super::{headers, status};
+use super::{codec, headers, status};
 use crate::auth::{Caller, Claims, Method, Requirement, TargetIds};
+use crate::frontend::Frontend;
 use crate::frontend::admin_service::{self, Admin};
 
 /// Timeout for calls that have none.
@@ -37,6 +40,20 @@ pub(super) fn start_span<B>(tracer: &Tracer, request: &http::Request<B>) -> Opti
     let caller = tracer.is_on().then(|| propagation::from_headers(request.headers()))??;
     let method = ADMIN_METHODS.iter().find(|method| method.path() == request.uri().path())?;
     Some(tracer.sample(Some(caller))?.serve_grpc(method.service, method.name, Instant::now()))
+}
+
+/// Passes on a request whose body has been received, unless it is an admin call that would change something while
+/// ignoring a field that this version does not know. A newer CLI may send one.
+pub(super) async fn screened(frontend: &Frontend, request: http::Request<Body>) -> Result<http::Request<Body>, Status> {
+    let called =
+        request.uri().path().strip_prefix('/').and_then(|path| path.strip_prefix(SERVICE_NAME)?.strip_prefix('/'));
+    let Some(method) = ADMIN_METHODS.iter().find(|method| called == Some(method.name)) else { return Ok(request) };
+    let (head, body) = request.into_parts();
+    let body = body.collect().await?.to_bytes();
+    let message = body.slice(codec::PREFIX_BYTES.min(body.len())..);
+    let package = SERVICE_NAME.rsplit_once('.').unwrap_or_default().0;
+    frontend.screen_own(package, method.name, message, !method.requirement.is_read()).map_err(status::of)?;
+    Ok(http::Request::from_parts(head, Body::new(Full::new(body))))
 }
 
 macro_rules! admin_rpcs {

@@ -161,6 +161,7 @@ impl ApiService {
         // Only reflection takes several messages. It needs a role, and accepts no compression.
         let request =
             if is_reflection { request } else { upload::receive_plain(&self.uploads, request, bytes_max).await? };
+        let request = admin::screened(&self.frontend, request).await?;
         let running = client.filter(|_| !is_stream).map(|client| client.begin_call(sender));
         let charge = if is_stream {
             budget.requests.try_charge(share_of(sender, connection).0, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter)

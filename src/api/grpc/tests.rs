@@ -52,7 +52,11 @@ impl tower::Service<http::Request<Body>> for Probe {
         async move {
             let call = Call::new(&headers::metadata(request.headers()), Instant::now());
             let handler = signal(call.clone(), waiting);
-            let work = serve(request, bytes_max, Box::new(|message| encoded::handle(message, handler)));
+            let work = serve(
+                request,
+                bytes_max,
+                Box::new(|message| encoded::handle(message, (), |(), request| handler(request))),
+            );
             Ok(meter.observe(&call, work).await)
         }
         .boxed()

@@ -28,6 +28,9 @@ const FORWARDED_HEADERS: [&str; 7] =
 const METADATA_PREFIX: &str = "grpc-metadata-";
 /// The client name of a call that has none, as in Temporal.
 const CLIENT_NAME_DEFAULT: &str = "temporal-server-http";
+/// The parameters that select the format of the response.
+const PRETTY: &str = "pretty";
+const NO_SHORTHAND: &str = "noPayloadShorthand";
 /// Maximum size of a query string that is sent as a form.
 const FORM_BYTES_MAX: usize = 256 << 10;
 /// Largest input that is converted in about a millisecond. Larger ones must not delay Raft.
@@ -121,12 +124,15 @@ impl Api {
 }
 
 impl Request<'_> {
-    async fn exchange(&self, call: AdmittedCall, transfer: &mut Transfer) -> Result<Bytes> {
+    async fn exchange(&self, mut call: AdmittedCall, transfer: &mut Transfer) -> Result<Bytes> {
         let bytes_max = request_bytes_max(call.is_guest()).min(if self.is_form { FORM_BYTES_MAX } else { usize::MAX });
         let body = transfer.read_json(bytes_max, Sender::of(call.caller())).await?;
         // Besides the body and its encoding, there are two copies of the value that is being converted.
         let scratch = memory::scratch(4 * body.len())?;
-        let encoded = convert(body.len(), || self.encode(&body, bytes_max)).map_err(invalid_argument)?;
+        let (encoded, unused) = convert(body.len(), || self.encode(&body, bytes_max)).map_err(invalid_argument)?;
+        if let Some(name) = unused.into_iter().find(|name| ![PRETTY, NO_SHORTHAND].contains(&name.as_str())) {
+            call.note_unknown_parameter(&name);
+        }
         drop((body, scratch));
         let memory = call.memory();
         let response = call.handle_encoded(encoded.into()).await?;
@@ -136,23 +142,25 @@ impl Request<'_> {
         Ok(json)
     }
 
-    /// Builds the protobuf request. The fields in the path take precedence.
-    fn encode(&self, body: &[u8], bytes_max: usize) -> std::result::Result<Vec<u8>, String> {
+    /// Builds the protobuf request. The fields in the path take precedence. Also returns the names in the query string
+    /// that set no field.
+    fn encode(&self, body: &[u8], bytes_max: usize) -> std::result::Result<(Vec<u8>, Vec<String>), String> {
         let message = self.found.route.rpc.input();
+        let query = self.head.uri.query().unwrap_or_default().as_bytes();
         let mut encoded = Vec::new();
-        if self.found.route.has_body {
+        let unused = if self.found.route.has_body {
             encoded = json::decode(&message, body, self.body_format.has_shorthand, bytes_max)?;
+            form_urlencoded::parse(query).map(|(name, _)| name.into_owned()).collect()
         } else {
-            let query = self.head.uri.query().unwrap_or_default().as_bytes();
             let form = if self.is_form { body } else { &[] };
-            json::append_query(&message, &[query, form].join(&b'&'), &mut encoded)?;
-        }
+            json::append_query(&message, &[query, form].join(&b'&'), &mut encoded)?
+        };
         for (name, value) in &self.found.parameters {
             let value = percent_decode_str(value).decode_utf8();
             let value = value.map_err(|error| format!("type mismatch, parameter: {name}, error: {error}"))?;
             json::append_path(&message, name, &value, &mut encoded)?;
         }
-        Ok(encoded)
+        Ok((encoded, unused))
     }
 }
 
@@ -175,7 +183,7 @@ fn find_route(head: &Parts, has_form: bool) -> Result<Match<'_>> {
 fn requested_format(head: &Parts) -> Option<Format> {
     let query = head.uri.query().unwrap_or_default().as_bytes();
     let has = |flag: &str| form_urlencoded::parse(query).any(|(name, _)| name == flag);
-    let format = Format { is_pretty: has("pretty"), has_shorthand: !has("noPayloadShorthand") };
+    let format = Format { is_pretty: has(PRETTY), has_shorthand: !has(NO_SHORTHAND) };
     let accepted = || head.headers.get_all(ACCEPT).iter().find_map(|value| Format::named(value.to_str().ok()?));
     if format == Format::DEFAULT { accepted() } else { Some(format) }
 }

@@ -309,7 +309,9 @@ keys! {
     "frontend.WorkflowPauseEnabled": Namespace, flag, core.pause_enabled;
     /// Whether workflows may skip time.
     "frontend.WorkflowTimeSkippingEnabled": Namespace, flag, core.time_skipping_enabled;
-    /// How many times a workflow may skip time, unless its settings have their own limit.
+    /// Whether schedules may skip time.
+    "system.chasmSchedulerTimeSkippingEnabled": Namespace, flag, core.schedule_time_skipping_enabled;
+    /// How many times a workflow or schedule may skip time, unless its settings have their own limit.
     "frontend.WorkflowTimeSkippingMaxSkipPerSession": Namespace, number, core.time_skips_default;
     /// Whether activities may be dispatched eagerly.
     "system.enableActivityEagerExecution": Namespace, flag, core.eager_activities;
@@ -449,6 +451,8 @@ keys! {
     "frontend.WorkerHeartbeatsEnabled": Namespace, flag, frontend.worker_heartbeats;
     /// Namespaces that cannot be deleted.
     "worker.protectedNamespaces": Cluster, names, frontend.protected_namespaces;
+    /// Whether a call that changes configuration is rejected if it has a field that this version does not know.
+    "bristlecone.rejectUnknownFields": Namespace, flag, frontend.rejects_unknown_fields;
     /// How long a deleted namespace can be restored, unless the delete request sets a delay.
     "frontend.deleteNamespaceNamespaceDeleteDelay": Cluster, milliseconds, frontend.delete_delay_ms;
     /// Interval between the restore points of continuous backup, at least 100ms.

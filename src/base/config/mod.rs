@@ -257,6 +257,8 @@ pub struct FrontendSettings {
     pub worker_heartbeats: bool,
     /// Namespaces that cannot be deleted (`worker.protectedNamespaces`).
     pub protected_namespaces: Vec<String>,
+    /// Whether unknown fields fail a call that changes configuration (`bristlecone.rejectUnknownFields`).
+    pub rejects_unknown_fields: bool,
     /// How long a deleted namespace can be restored, unless the delete request sets a delay
     /// (`frontend.deleteNamespaceNamespaceDeleteDelay`).
     pub delete_delay_ms: i64,
@@ -343,6 +345,7 @@ impl Default for FrontendSettings {
             filtered_lists: true,
             worker_heartbeats: true,
             protected_namespaces: Vec::new(),
+            rejects_unknown_fields: true,
             delete_delay_ms: 0,
             workflow_rules: false,
             workflow_rules_max: 10,

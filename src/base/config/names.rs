@@ -11,7 +11,7 @@ const KNOWN: &str = include_str!("known.txt");
 const OTHER_RELEASES: &str = include_str!("other_releases.txt");
 
 /// Names that other Temporal releases use for a supported setting, each with its current name.
-const ALIASES: [(&str, &str); 8] = [
+const ALIASES: [(&str, &str); 10] = [
     ("callback.allowedAddresses", "component.callbacks.allowedAddresses"),
     ("callback.request.timeout", "component.callbacks.request.timeout"),
     ("callback.retryPolicy.initialInterval", "component.callbacks.retryPolicy.initialInterval"),
@@ -20,7 +20,12 @@ const ALIASES: [(&str, &str); 8] = [
     ("chasm.callback.allowedAddresses", "component.callbacks.allowedAddresses"),
     ("frontend.maxCallbacksPerWorkflow", "system.maxCallbacksPerWorkflow"),
     ("history.continueAsNewMinInterval", "history.workflowIdReuseMinimalInterval"),
+    ("system.workflowTimeSkippingEnabled", "frontend.WorkflowTimeSkippingEnabled"),
+    ("system.timeSkippingMaxSkipPerSession", "frontend.WorkflowTimeSkippingMaxSkipPerSession"),
 ];
+
+/// A key that chooses between Temporal's two schedulers, and is newer than [`KNOWN`]. The SDKs' test environments set it.
+const SCHEDULER_ROLLOUT: &str = "history.chasmSchedulerCreationRolloutPercent";
 
 /// Keys for features that are always enabled here, each with a description of the feature.
 const ALWAYS_ON: [(&str, &str); 11] = [
@@ -65,7 +70,7 @@ pub fn classify(name: &str) -> KeyKind {
         KeyKind::Alias(key)
     } else if let Some(feature) = lookup(&ALWAYS_ON) {
         KeyKind::AlwaysOn(feature)
-    } else if is_known(name) {
+    } else if is_known(name) || name.eq_ignore_ascii_case(SCHEDULER_ROLLOUT) {
         KeyKind::NoEffect
     } else if contains_key(OTHER_RELEASES, name) {
         KeyKind::OtherRelease

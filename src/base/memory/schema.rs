@@ -35,7 +35,9 @@ pub struct Schema {
 pub struct Shape {
     /// For a nested type this includes the enclosing types.
     package: String,
-    name: String,
+    pub name: String,
+    /// The position in the schema, for [`Schema::shape`].
+    pub index: usize,
     pub role: Role,
     /// Sorted by number.
     fields: Vec<Field>,
@@ -55,6 +57,7 @@ pub enum Role {
 #[derive(Debug)]
 pub struct Field {
     number: u32,
+    name: Box<str>,
     pub content: Content,
     pub repeated: bool,
     /// Heap bytes that the first occurrence allocates, apart from its content.
@@ -94,13 +97,13 @@ impl Schema {
         }
         let messages = types.messages.clone();
         let indexes: BTreeMap<&Key, usize> = messages.keys().zip(0..).collect();
-        let shapes = messages.iter().map(|((package, name), message)| {
+        let shapes = messages.iter().zip(0..).map(|(((package, name), message), index)| {
             let mut fields: Vec<Field> =
                 message.field.iter().map(|field| types.field(message, field, &indexes)).collect();
             fields.sort_by_key(|field| field.number);
-            Shape { package: package.clone(), name: name.clone(), role: role_of(package, name), fields }
+            Shape { package: package.clone(), name: name.clone(), index, role: role_of(package, name), fields }
         });
-        Self { shapes: shapes.collect(), opaque: Shape::default() }
+        Self { shapes: shapes.collect(), opaque: Shape { index: usize::MAX, ..Shape::default() } }
     }
 }
 
@@ -110,6 +113,11 @@ impl Shape {
         // Most types number their fields from 1 without gaps.
         let direct = self.fields.get((number as usize).wrapping_sub(1)).filter(|field| field.number == number);
         direct.or_else(|| self.fields.get(self.fields.binary_search_by_key(&number, |field| field.number).ok()?))
+    }
+
+    /// Returns the number of the field with this name.
+    pub fn number_of(&self, name: &str) -> Option<u32> {
+        self.fields.iter().find(|field| *field.name == *name).map(|field| field.number)
     }
 }
 
@@ -164,7 +172,14 @@ impl<'a> Types<'a> {
             (false, _) if is_boxed => (size, 0),
             (false, _) => (0, 0),
         };
-        Field { number: field.number().cast_unsigned(), content, repeated, first_bytes, next_bytes }
+        Field {
+            number: field.number().cast_unsigned(),
+            name: field.name().into(),
+            content,
+            repeated,
+            first_bytes,
+            next_bytes,
+        }
     }
 
     /// Returns the size of one value of the field's type.

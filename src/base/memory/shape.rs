@@ -8,7 +8,8 @@
 //! - estimates the memory of the decoded request, and rejects it above [`DECODED_BYTES_MAX`];
 //! - replaces the tail of a long chain of failure causes with a note (Temporal accepts any depth, so rejecting it would
 //!   make a worker's completion fail permanently);
-//! - rejects any other nesting deeper than `DEPTH_MAX`.
+//! - rejects any other nesting deeper than `DEPTH_MAX`;
+//! - shows each field to a [`Screen`], which may remove it.
 //!
 //! Messages packed into an `Any` are checked too, because the state machine decodes them. New RPCs and fields are
 //! covered automatically.
@@ -21,7 +22,7 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo, failure::FailureInfo};
 use bristlecone_proto::temporal::api::nexus::v1::Failure as NexusFailure;
 use bytes::Bytes;
-use prost::encoding::{WireType, encode_key, encode_varint};
+use prost::encoding::{WireType, decode_key, encode_key, encode_varint};
 use prost::{Message, Name};
 
 use super::next_field;
@@ -45,10 +46,78 @@ type Result<T> = std::result::Result<T, Rejection>;
 /// A request that is safe to decode.
 #[derive(Debug)]
 pub struct Checked {
-    /// The encoded request; the original bytes unless causes were dropped.
+    /// The encoded request; the original bytes unless causes or fields were dropped.
     pub bytes: Bytes,
     /// Estimated heap size of the decoded request, including the encoded bytes that it points into.
     pub decoded_bytes: usize,
+}
+
+/// Sees every field of a request, at any depth, before the request is decoded.
+pub trait Screen {
+    /// Returns whether the field stays in the request. Removing one copies the messages that enclose it.
+    fn keeps(&mut self, field: &Seen<'_>) -> bool;
+}
+
+/// Keeps every field.
+impl Screen for () {
+    fn keeps(&mut self, _: &Seen<'_>) -> bool {
+        true
+    }
+}
+
+/// One occurrence of a field in an encoded request.
+#[derive(Debug)]
+pub struct Seen<'a> {
+    /// The type of the message that has the field.
+    pub message: MessageType,
+    /// The field's number.
+    pub number: u32,
+    /// The field's type, or `None` if the descriptors have no such field.
+    content: Option<Content>,
+    /// The field's key and value.
+    encoded: &'a [u8],
+}
+
+impl Seen<'_> {
+    /// Returns whether the descriptors have the field.
+    pub fn is_known(&self) -> bool {
+        self.content.is_some()
+    }
+
+    /// Returns whether the value is zero or empty, which some encoders send for a field that is not set. A field that
+    /// is known to be a message is never empty in this sense, because its presence has a meaning.
+    pub fn is_empty(&self) -> bool {
+        let mut value = self.encoded;
+        !matches!(self.content, Some(Content::Message(_)))
+            && decode_key(&mut value).is_ok()
+            && value.iter().all(|byte| *byte == 0)
+    }
+}
+
+/// A message type of the API or of the server's own protocols.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MessageType(usize);
+
+impl MessageType {
+    /// Looks up a type. The package of a nested type includes the enclosing types.
+    pub fn named(package: &str, name: &str) -> Option<Self> {
+        SCHEMA.named(package, name).map(|shape| Self(shape.index))
+    }
+
+    /// Returns a small number that identifies the type within this process.
+    pub fn index(self) -> usize {
+        self.0
+    }
+
+    /// Returns the type's name, without its package.
+    pub fn name(self) -> &'static str {
+        &SCHEMA.shape(self.0).name
+    }
+
+    /// Returns the number of the type's field with this name.
+    pub fn number_of(self, field: &str) -> Option<u32> {
+        SCHEMA.shape(self.0).number_of(field)
+    }
 }
 
 /// Checks the encoding of a message of type `M`. Runs in linear time, and allocates only if it drops causes.
@@ -56,7 +125,15 @@ pub struct Checked {
 /// # Errors
 /// `INVALID_ARGUMENT` if the encoding is malformed, nests too deeply, or would take too much memory.
 pub fn check<M: Name>(bytes: Bytes) -> Result<Checked> {
-    check_named(M::PACKAGE, M::NAME, bytes, DECODED_BYTES_MAX)
+    check_screened(M::PACKAGE, M::NAME, bytes, &mut ())
+}
+
+/// Like [`check`], for the type with this package and name, and shows each field to `screen`.
+///
+/// # Errors
+/// The same as for [`check`].
+pub fn check_screened(package: &str, name: &str, bytes: Bytes, screen: &mut dyn Screen) -> Result<Checked> {
+    check_named(package, name, bytes, DECODED_BYTES_MAX, screen)
 }
 
 /// Checks and decodes a message that a client has sent inside opaque bytes, such as a payload.
@@ -65,12 +142,12 @@ pub fn check<M: Name>(bytes: Bytes) -> Result<Checked> {
 /// Why it is malformed, nests too deeply, or would take too much memory.
 pub fn decode_nested<M: Name + Default>(bytes: Bytes) -> std::result::Result<M, String> {
     let bytes_max = NESTED_BYTES_MAX.min(4 * bytes.len() + NESTED_EXTRA_BYTES_MAX);
-    let checked = check_named(M::PACKAGE, M::NAME, bytes, bytes_max).map_err(|rejection| rejection.message)?;
+    let checked = check_named(M::PACKAGE, M::NAME, bytes, bytes_max, &mut ()).map_err(|rejection| rejection.message)?;
     M::decode(checked.bytes).map_err(|error| error.to_string())
 }
 
-fn check_named(package: &str, name: &str, bytes: Bytes, bytes_max: usize) -> Result<Checked> {
-    let mut scan = Scan { decoded_bytes: bytes.len(), bytes_max };
+fn check_named(package: &str, name: &str, bytes: Bytes, bytes_max: usize, screen: &mut dyn Screen) -> Result<Checked> {
+    let mut scan = Scan { decoded_bytes: bytes.len(), bytes_max, screen };
     let shape = SCHEMA.named(package, name).unwrap_or(&SCHEMA.opaque);
     match scan.message(shape, &bytes, Nesting::default()) {
         Ok(cut) => Ok(Checked { bytes: cut.map_or(bytes, Bytes::from), decoded_bytes: scan.decoded_bytes }),
@@ -111,12 +188,13 @@ struct Nesting {
     failures: usize,
 }
 
-struct Scan {
+struct Scan<'a> {
     decoded_bytes: usize,
     bytes_max: usize,
+    screen: &'a mut dyn Screen,
 }
 
-impl Scan {
+impl Scan<'_> {
     fn message(&mut self, shape: &Shape, bytes: &[u8], mut nesting: Nesting) -> Outcome {
         if let Some(note) = note_in_place_of(shape, nesting) {
             return Ok(Some(note));
@@ -133,7 +211,15 @@ impl Scan {
         while !rest.is_empty() {
             let start = rest;
             let (number, content) = next_field(&mut rest).ok_or(Fault::Malformed)?;
-            let Some(field) = shape.field(number) else { continue };
+            let (field, encoded) = (shape.field(number), start.get(..start.len() - rest.len()).unwrap_or_default());
+            let seen = Seen { message: MessageType(shape.index), number, content: field.map(|it| it.content), encoded };
+            let preceding = uncopied.get(..uncopied.len() - start.len()).unwrap_or_default();
+            if !self.screen.keeps(&seen) {
+                rewritten.get_or_insert_default().extend_from_slice(preceding);
+                uncopied = rest;
+                continue;
+            }
+            let Some(field) = field else { continue };
             self.charge(field, content.unwrap_or_default().len(), number != previous)?;
             previous = number;
             let replacement = match (field.content, content, packed_type) {
@@ -151,7 +237,7 @@ impl Scan {
             };
             if let Some(replacement) = replacement {
                 let out = rewritten.get_or_insert_default();
-                out.extend_from_slice(uncopied.get(..uncopied.len() - start.len()).unwrap_or_default());
+                out.extend_from_slice(preceding);
                 encode_key(number, WireType::LengthDelimited, out);
                 encode_varint(replacement.len() as u64, out);
                 out.extend(replacement);

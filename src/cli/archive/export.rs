@@ -13,6 +13,7 @@ use bristlecone_archive::{Archive, Run, Search};
 use bristlecone_base::{proto_json, stdio};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_query::Filter;
+use bristlecone_storage::runtime::{Clock, SystemClock};
 use futures::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::Instant;
@@ -100,7 +101,7 @@ impl Exporter<'_> {
             bail!("the archive has no visibility records to query; pass --visibility-from, or use --workflow-id");
         }
         let types = records.describe().await?.search_attributes;
-        let filter = Arc::new(Filter::parse(query, &types).context("invalid query")?);
+        let filter = Arc::new(Filter::parse_at(query, &types, SystemClock.wall()).context("invalid query")?);
         let mut after = None;
         loop {
             let until = Instant::now() + SEARCH_TIME;

@@ -63,12 +63,17 @@ impl Target {
     /// # Errors
     /// The connection settings are invalid, or no node is reachable. The message gives the reason for each address.
     pub(crate) async fn connect(&self, timeout: Duration) -> anyhow::Result<Admin> {
+        Ok(AdminServiceClient::new(self.channel(timeout).await?).max_decoding_message_size(RESPONSE_BYTES_MAX))
+    }
+
+    /// Like [`Target::connect`], for a client of any service.
+    pub(crate) async fn channel(&self, timeout: Duration) -> anyhow::Result<ApiChannel> {
         let connection = self.resolve()?;
         let mut failures = Vec::new();
         for address in &connection.addresses {
             let channel = connection.connector.channel(address, Some(timeout))?;
             match connection.connector.check(address).await {
-                Ok(()) => return Ok(AdminServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)),
+                Ok(()) => return Ok(channel),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
         }

@@ -17,6 +17,7 @@ mod recover;
 mod release;
 mod remove;
 mod resume;
+mod soft_delete;
 mod status;
 mod token;
 mod transfer_leader;
@@ -116,7 +117,9 @@ pub(super) enum Command {
     Usage(usage::Args),
     /// Release a workflow from quarantine.
     Release(release::Args),
-    /// Restore a deleted namespace and its data before the deletion delay expires.
+    /// Stop a namespace's calls, timers and retention, and keep its data until it is restored or deleted.
+    SoftDelete(soft_delete::Args),
+    /// Restore a soft-deleted namespace, or a deleted one before its deletion delay expires.
     Undelete(undelete::Args),
 }
 
@@ -144,6 +147,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Quarantined(target) => quarantined::run(target).await,
             Command::Usage(args) => usage::run(args).await,
             Command::Release(args) => release::run(args).await,
+            Command::SoftDelete(args) => soft_delete::run(args).await,
             Command::Undelete(args) => undelete::run(args).await,
         }
     })

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ChangeConcurrencyLimit, QueueKey, TaskKind};
 use bristlecone_proto::record::ConcurrencyLimit;
+use bristlecone_proto::temporal::api::taskqueue::v1 as api;
+use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::ConcurrencyLimitUpdate;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
@@ -105,6 +108,42 @@ pub(super) fn change(
     }
     rows.put_row(META_SLOT, &row, &limit);
     Ok(Some(limit))
+}
+
+/// Sets or removes the limit of a whole queue for `UpdateTaskQueueConfig`, and returns the result. The limits of
+/// fairness keys stay. The frontend has validated the update.
+pub(super) fn update_queue_max(
+    view: &MetaView,
+    rows: &mut BatchBuilder,
+    queue: &QueueKey,
+    update: ConcurrencyLimitUpdate,
+    identity: &str,
+    now: UnixNanos,
+) -> Result<Option<api::ConcurrencyLimitConfig>, Rejection> {
+    // A removal on a queue of another kind must not affect the activity queue of the same name.
+    if queue.kind() != TaskKind::Activity {
+        return Ok(None);
+    }
+    let queue_max = update.concurrency_limit.map(|limit| limit.concurrent_tasks.unsigned_abs());
+    let set =
+        ConcurrencyLimit { queue_max, updated_by: identity.to_owned(), reason: update.reason, ..Default::default() };
+    let (queue, unset_queue_max) = (Some(queue.clone()), queue_max.is_none());
+    let requested = ChangeConcurrencyLimit { queue, set: Some(set), unset_queue_max, ..Default::default() };
+    Ok(change(view, rows, requested, now)?.as_ref().and_then(for_api))
+}
+
+/// Returns the limit of the whole queue in its form in Temporal's API, or `None` if only fairness keys are limited.
+pub fn for_api(limit: &ConcurrencyLimit) -> Option<api::ConcurrencyLimitConfig> {
+    let concurrent_tasks = i32::try_from(limit.queue_max?).unwrap_or(i32::MAX);
+    let metadata = api::ConfigMetadata {
+        reason: limit.reason.clone(),
+        update_identity: limit.updated_by.clone(),
+        update_time: Some(timestamp(limit.version.cast_signed())),
+    };
+    Some(api::ConcurrencyLimitConfig {
+        concurrency_limit: Some(api::ConcurrencyLimit { concurrent_tasks }),
+        metadata: Some(metadata),
+    })
 }
 
 /// Deletes the limits of a namespace that is being removed.

@@ -2,6 +2,7 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
+use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{AllocateNode, MetaReply, RenameNamespace, SetMemberState, UpdateQueueConfig, meta_call};
 use bristlecone_proto::record;
@@ -15,7 +16,9 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
-use super::{api_keys, backup, deployments, endpoints, feature_level, hold, peer_credentials, rules, size};
+use super::{
+    api_keys, backup, concurrency, deployments, endpoints, feature_level, hold, peer_credentials, rules, size,
+};
 
 /// Maximum number of members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;
@@ -43,7 +46,9 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
     match call {
         meta_call::Kind::PutNamespace(namespace) => reply.namespace = Some(put_namespace(view, &mut rows, namespace)?),
         meta_call::Kind::RenameNamespace(rename) => reply.namespace = Some(rename_namespace(view, &mut rows, rename)?),
-        meta_call::Kind::UndeleteNamespace(id) => reply.namespace = Some(undelete_namespace(view, &mut rows, &id)?),
+        meta_call::Kind::UndeleteNamespace(id) => {
+            reply.namespace = Some(undelete_namespace(view, &mut rows, &id, now)?)
+        }
         meta_call::Kind::RemoveNamespace(id) => remove_namespace(view, &mut rows, &id)?,
         meta_call::Kind::ReadBarrier(_) => {}
         meta_call::Kind::BeginSplit(shard) => super::splits::begin(view, &mut rows, &shard)?,
@@ -63,7 +68,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
             reply.queue_config = Some(update_queue_config(view, &mut rows, update, now)?);
         }
         meta_call::Kind::ChangeConcurrencyLimit(change) => {
-            reply.concurrency_limit = super::concurrency::change(view, &mut rows, change, now)?;
+            reply.concurrency_limit = concurrency::change(view, &mut rows, change, now)?;
         }
         meta_call::Kind::PeerCredentials(change) => peer_credentials::change(view, &mut rows, change, now)?,
         meta_call::Kind::Backup(change) => reply.backup_run = backup::change(view, &mut rows, *change, now)?,
@@ -103,7 +108,8 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
     Ok((rows, reply))
 }
 
-/// Updates a queue's configuration and returns the result. An empty configuration is deleted.
+/// Updates a queue's configuration and returns the result. An empty configuration is deleted. The concurrency limit
+/// is stored apart, with the limits of fairness keys.
 fn update_queue_config(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -111,7 +117,11 @@ fn update_queue_config(
     now: UnixNanos,
 ) -> Result<TaskQueueConfig, Rejection> {
     let queue = update.queue.unwrap_or_default();
-    let request = update.request.unwrap_or_default();
+    let mut request = update.request.unwrap_or_default();
+    let concurrency_limit = match request.update_queue_concurrency_limit.take() {
+        Some(update) => concurrency::update_queue_max(view, rows, &queue, update, &request.identity, now)?,
+        None => view.concurrency_limits().of_queue(&queue).and_then(|limit| concurrency::for_api(limit)),
+    };
     let known = view.queue_config(&queue);
     if known.is_none() {
         let own = view.queue_configs().keys().filter(|(namespace, ..)| *namespace == queue.namespace_id).count();
@@ -149,7 +159,7 @@ fn update_queue_config(
     } else {
         rows.put_row(META_SLOT, &row, &config);
     }
-    Ok(config)
+    Ok(TaskQueueConfig { queue_concurrency_limit: concurrency_limit, ..config })
 }
 
 /// Writes the initial metadata. All first members request this, and only the first request has an effect.
@@ -237,16 +247,27 @@ fn rename_namespace(
 }
 
 /// Restores a deleted namespace under its original name, because histories and pending child workflows refer to that
-/// name. This is idempotent.
-fn undelete_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<record::Namespace, Rejection> {
+/// name. Ends a soft deletion too. This is idempotent.
+fn undelete_namespace(
+    view: &MetaView,
+    rows: &mut BatchBuilder,
+    id: &str,
+    now: UnixNanos,
+) -> Result<record::Namespace, Rejection> {
     let mut namespace = known_namespace(view, id)?;
-    if namespace.deleted.is_none() {
+    let mut name = namespace.name.clone();
+    if namespace.deleted.take().is_some() {
+        let former = namespace.former.take();
+        let former = former.ok_or_else(|| reply::failed_precondition("too late: the namespace is being removed"))?;
+        (name, namespace.state, namespace.delete_delay) = (former.name, former.state, None);
+    } else if namespace.state() != NamespaceState::SoftDeleted {
         return Ok(namespace);
     }
-    let former = namespace.former.take();
-    let former = former.ok_or_else(|| reply::failed_precondition("too late: the namespace is being removed"))?;
-    let namespace = record::Namespace { state: former.state, deleted: None, delete_delay: None, ..namespace };
-    put_named(view, rows, namespace, former.name)
+    if namespace.state() == NamespaceState::SoftDeleted {
+        namespace.set_state(NamespaceState::Registered);
+    }
+    namespace.restored = view.has_feature(Feature::Api164).then(|| timestamp(now));
+    put_named(view, rows, namespace, name)
 }
 
 pub(super) fn known_namespace(view: &MetaView, id: &str) -> Result<record::Namespace, Rejection> {
@@ -282,7 +303,7 @@ fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Resul
     }
     rows.delete(&Key::NamespaceName { name: known.record.name.as_str().into() }.encode(META_SLOT));
     rows.delete(&Key::Namespace { namespace: Id::new(id) }.encode(META_SLOT));
-    super::concurrency::remove_namespace(view, rows, id);
+    concurrency::remove_namespace(view, rows, id);
     // Delete the namespace's queue configurations too. They would be unreachable, but still count toward the limit.
     for (_, kind, queue) in view.queue_configs().keys().filter(|(namespace, ..)| namespace == id) {
         let (namespace, kind) = (Id::new(id), u8::try_from(*kind).unwrap_or_default());

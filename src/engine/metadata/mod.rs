@@ -27,6 +27,7 @@ pub mod token_keys;
 mod view;
 
 pub use deployments::QueueRouting;
+pub use namespaces::FrozenNamespaces;
 pub use service::{META_GROUP, Meta, MetaActor, MetaObserver};
 pub use view::{MetaView, NamespaceEntry, QueueConfigs, node_label};
 

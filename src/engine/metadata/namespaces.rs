@@ -4,7 +4,7 @@
 //! Views share one set until a namespace changes. The indexes are divided into buckets by hash, and such a change
 //! copies only the buckets that it touches. The order by name is computed when it is first needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,7 +19,12 @@ pub(super) struct Namespaces {
     /// The rows that map names to ids, by [`bucket_of`] the name.
     ids: BTreeMap<u8, Bucket<Arc<str>>>,
     sorted: Arc<OnceLock<Vec<Arc<NamespaceEntry>>>>,
+    /// Replaced only when its content changes.
+    pub frozen: FrozenNamespaces,
 }
+
+/// The ids of the namespaces whose executions make no progress; see [`NamespaceEntry::is_frozen`].
+pub type FrozenNamespaces = Arc<BTreeSet<String>>;
 
 type Bucket<V> = Arc<BTreeMap<Arc<str>, V>>;
 
@@ -52,12 +57,14 @@ impl Namespaces {
     /// Adds or replaces a namespace.
     pub fn put(&mut self, entry: NamespaceEntry) {
         let entry = Arc::new(entry);
+        self.set_frozen(&entry.record.id, entry.is_frozen());
         set(&mut self.by_id, &entry.record.id, Some(Arc::clone(&entry)));
         self.sorted = Arc::default();
     }
 
     /// Removes a namespace, but not the row that maps its name.
     pub fn remove(&mut self, id: &str) {
+        self.set_frozen(id, false);
         set(&mut self.by_id, id, None);
         self.sorted = Arc::default();
     }
@@ -73,6 +80,13 @@ impl Namespaces {
         let is_live = |all: &Self, id: &str| all.by_id(id).is_some_and(|entry| !entry.is_deleted());
         let mut ids = self.unshared_ids(before).chain(before.unshared_ids(self));
         ids.any(|id| !is_live(self, id) && (is_live(before, id) || before.by_id(id).is_none()))
+    }
+
+    fn set_frozen(&mut self, id: &str, is_frozen: bool) {
+        if self.frozen.contains(id) != is_frozen {
+            let others = self.frozen.iter().map(String::as_str).filter(|other| *other != id);
+            self.frozen = Arc::new(others.chain(is_frozen.then_some(id)).map(str::to_owned).collect());
+        }
     }
 
     /// Returns the ids in the buckets that this set does not share with `other`.

@@ -213,14 +213,14 @@ fn time(literal: &Literal) -> Option<i64> {
     match literal {
         Literal::Text(text) => parse_datetime(text),
         Literal::Int(nanos) => Some(*nanos),
-        Literal::Float(_) | Literal::Bool(_) => None,
+        Literal::Float(_) | Literal::Bool(_) | Literal::Now(_) => None,
     }
 }
 
 fn integer(literal: &Literal) -> Option<i64> {
     match literal {
         Literal::Int(int) => Some(*int),
-        Literal::Text(_) | Literal::Float(_) | Literal::Bool(_) => None,
+        Literal::Text(_) | Literal::Float(_) | Literal::Bool(_) | Literal::Now(_) => None,
     }
 }
 
@@ -228,7 +228,7 @@ fn integer(literal: &Literal) -> Option<i64> {
 fn text(literal: &Literal) -> Option<String> {
     match literal {
         Literal::Text(text) if !text.is_empty() => Some(text.clone()),
-        Literal::Text(_) | Literal::Int(_) | Literal::Float(_) | Literal::Bool(_) => None,
+        Literal::Text(_) | Literal::Int(_) | Literal::Float(_) | Literal::Bool(_) | Literal::Now(_) => None,
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
     let (what, weight) = match changed {
         MetaReply { namespace: Some(namespace), .. } => {
             let before = view.namespace_by_id(&namespace.id).map_or(0, |known| known.record.encoded_len());
-            let is_deleted = namespace.state() == NamespaceState::Deleted;
+            let is_deleted = matches!(namespace.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted);
             if namespace.encoded_len() <= before + if is_deleted { SLACK_BYTES + 2 * namespace.name.len() } else { 0 } {
                 return Ok(());
             }

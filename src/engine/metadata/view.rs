@@ -28,7 +28,7 @@ use prost::Message;
 use super::concurrency::ConcurrencyLimits;
 use super::deployments::{Deployments, QueueRouting, is_in_ramp};
 use super::hold::HoldKind;
-use super::namespaces::Namespaces;
+use super::namespaces::{FrozenNamespaces, Namespaces};
 use super::{DELETED_INFIX, rules};
 
 /// A snapshot of the cluster metadata.
@@ -139,6 +139,11 @@ impl MetaView {
     /// Returns whether the cluster is held, and so does nothing on its own initiative.
     pub fn is_held(&self) -> bool {
         self.hold().is_some()
+    }
+
+    /// Returns the ids of the frozen namespaces. Views share the set until it changes.
+    pub fn frozen_namespaces(&self) -> &FrozenNamespaces {
+        &self.namespaces.frozen
     }
 
     /// Returns whether the cluster is a clone that may not reach other systems.
@@ -387,9 +392,16 @@ pub fn node_label(node_id: u64, name: &str) -> String {
 }
 
 impl NamespaceEntry {
-    /// Returns whether the namespace is deleted, even if it can still be undeleted.
+    /// Returns whether the namespace is deleted, even if only softly, or if it can still be undeleted.
     pub fn is_deleted(&self) -> bool {
-        self.record.state() == NamespaceState::Deleted
+        matches!(self.record.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted)
+    }
+
+    /// Returns whether the namespace's timers, outbound calls and retention are stopped: it is soft-deleted, or would
+    /// be again if it were undeleted.
+    pub fn is_frozen(&self) -> bool {
+        let state = self.record.former.as_ref().map_or(self.record.state(), record::FormerNamespace::state);
+        state == NamespaceState::SoftDeleted
     }
 
     /// Returns whether the namespace is deleted but still has its original name.
@@ -424,7 +436,7 @@ impl NamespaceEntry {
 impl machine::context::NamespaceLookup for MetaView {
     fn id_of(&self, name: &str) -> Option<String> {
         let entry = self.namespace(name)?;
-        (entry.record.state() != NamespaceState::Deleted).then(|| entry.record.id.clone())
+        (!entry.is_deleted()).then(|| entry.record.id.clone())
     }
 
     fn by_id(&self, id: &str) -> Option<&machine::Namespace> {

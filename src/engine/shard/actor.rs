@@ -186,6 +186,7 @@ impl Actor {
             }
             self.take_messages();
             self.wait_for_more_messages().await;
+            self.deadlines.set_frozen(self.ctx.meta.borrow().frozen_namespaces(), &self.slots);
             self.wake_due();
             self.expire();
             self.sweep_if_due();

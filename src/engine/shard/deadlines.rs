@@ -6,11 +6,15 @@
 //! The *horizon* is a time up to a minute ahead, and rows that are due before it are *near*. A slot's rows are read
 //! only when they become near, so slots are never polled. If the near rows exceed the shard's share of memory, the rows
 //! that are due last are evicted, and are read again as the earlier ones fire.
+//!
+//! The rows of a frozen namespace stay in the store, but scans pass over them and the actor drops their wakes. All slots
+//! are read again when a namespace thaws.
 
 mod near;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::CacheShare;
@@ -23,6 +27,7 @@ use near::{Near, Row};
 
 use super::EntityKey;
 use super::clock::nanos;
+use crate::metadata::FrozenNamespaces;
 
 /// How far ahead deadline rows are loaded into memory.
 const HORIZON: Duration = Duration::from_secs(60);
@@ -48,6 +53,9 @@ pub struct Deadlines {
     soft_of: HashMap<EntityKey, UnixNanos>,
     share: CacheShare,
     is_scanning: bool,
+    frozen: FrozenNamespaces,
+    /// The slots that the next scan must read because a namespace has thawed.
+    thawed: Range<Slot>,
     lateness: Histogram,
 }
 
@@ -58,6 +66,7 @@ pub struct Scan {
     slots: BTreeMap<Slot, Option<Row>>,
     horizon: UnixNanos,
     bytes_max: usize,
+    frozen: FrozenNamespaces,
 }
 
 /// The rows that a [`Scan`] read.
@@ -79,6 +88,8 @@ impl Deadlines {
             soft_of: HashMap::new(),
             share,
             is_scanning: false,
+            frozen: Arc::default(),
+            thawed: 0..0,
             lateness: histogram!("task_latency_queue", "operation" => "TimerActiveTaskWake", "service_name" => "history"),
         }
     }
@@ -117,9 +128,25 @@ impl Deadlines {
         self.retries.insert((due, entity.clone()));
     }
 
-    /// Returns the earliest deadline in memory, or 0 if [`Deadlines::next_scan`] has evicted rows to reload.
+    /// Takes over the frozen namespaces from the metadata. `slots` are those of the shard.
+    pub fn set_frozen(&mut self, frozen: &FrozenNamespaces, slots: &Range<Slot>) {
+        if Arc::ptr_eq(&self.frozen, frozen) {
+            return;
+        }
+        if !self.frozen.is_subset(frozen) && !planted!(FrozenDeadlinesLost) {
+            self.thawed = slots.clone();
+        }
+        self.frozen = Arc::clone(frozen);
+    }
+
+    /// Returns whether a wake of the entity may be dropped, because its row is read again when its namespace thaws.
+    pub fn is_frozen(&self, entity: &EntityKey) -> bool {
+        self.frozen.contains(entity.namespace_id())
+    }
+
+    /// Returns the earliest deadline in memory, or 0 if [`Deadlines::next_scan`] has rows to reload.
     pub fn next(&self) -> Option<UnixNanos> {
-        if !self.is_scanning && self.near.needs_reload() {
+        if !self.is_scanning && (self.near.needs_reload() || !self.thawed.is_empty()) {
             return Some(0);
         }
         self.sets().iter().filter_map(|set| set.first().map(|(due, _)| *due)).min()
@@ -185,12 +212,14 @@ impl Deadlines {
             slots.extend(self.far.iter().filter(|(_, due)| **due < self.horizon).map(|(slot, _)| (*slot, None)));
             self.far.retain(|_, due| *due >= self.horizon);
         }
+        slots.extend(std::mem::take(&mut self.thawed).map(|slot| (slot, None)));
         (!slots.is_empty()).then(|| self.begin_scan(slots))
     }
 
     fn begin_scan(&mut self, slots: BTreeMap<Slot, Option<Row>>) -> Scan {
         self.is_scanning = true;
-        Scan { slots, horizon: self.horizon, bytes_max: (self.share.equal_part() / 2).min(SCAN_BYTES_MAX) }
+        let bytes_max = (self.share.equal_part() / 2).min(SCAN_BYTES_MAX);
+        Scan { slots, horizon: self.horizon, bytes_max, frozen: Arc::clone(&self.frozen) }
     }
 
     /// Adds the rows that a [`Scan`] read.
@@ -228,7 +257,11 @@ impl Scan {
                     found.far.push((slot, due));
                     return ControlFlow::Break(());
                 }
-                found.near.insert((due, EntityKey::new(&namespace.to_string(), &workflow)));
+                let namespace = namespace.to_string();
+                if self.frozen.contains(&namespace) {
+                    return ControlFlow::Continue(());
+                }
+                found.near.insert((due, EntityKey::new(&namespace, &workflow)));
                 if found.near.has_evicted_in(slot) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
         }

@@ -214,7 +214,7 @@ impl Sweeper {
 impl Policy {
     fn of(entry: &NamespaceEntry) -> Self {
         let archives = entry.for_machine.archives.any() && !planted!(PurgedBeforeArchived);
-        Self { retention: entry.for_machine.retention, archives }
+        Self { retention: if entry.is_frozen() { 0 } else { entry.for_machine.retention }, archives }
     }
 }
 

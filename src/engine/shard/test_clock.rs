@@ -9,6 +9,9 @@
 //! - there are at least as many unlocking sleeps as locks and activity attempts together. An activity that sleeps thus
 //!   gives up its own hold on time, as it does on Temporal's test server.
 //!
+//! A task that waits for a worker is in flight too, until it has been the only obstacle for [`UNPOLLED_AFTER`]. It then
+//! counts as *unpolled*, the log names its workflow, and the clock goes on without it.
+//!
 //! The work in flight is derived from each entity's state after every step. It is not counted up and down, so a run
 //! that ends with pending work cannot leave time locked.
 
@@ -18,11 +21,19 @@ use std::time::Duration;
 
 use bristlecone_machine::Waits;
 use bristlecone_machine::workflow::time_skipping::SKIP_TARGET_MAX;
+use bristlecone_proto::node::TaskKind;
 use bristlecone_storage::runtime::{Clock, UnixNanos};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::EntityKey;
+
+/// How long a task may wait for a worker while a test waits for the clock. A worker that is starting has this long to
+/// send its first poll.
+const UNPOLLED_AFTER: Duration = Duration::from_secs(5);
+/// How long no worker must have been active as well. A worker with one free slot polls again within this time.
+const QUIET_TIME: Duration = Duration::from_millis(500);
 
 /// A clock that runs at the speed of the wall clock, and skips the periods in which nothing happens.
 #[derive(Debug)]
@@ -50,11 +61,26 @@ struct State {
     sleeps: BTreeMap<(UnixNanos, u64), bool>,
     next_sleep_id: u64,
     /// The entities that wait for something. Their rows are in memory too, and are larger.
-    entities: BTreeMap<EntityKey, Waits>,
-    /// The totals and the deadlines of `entities`.
+    entities: BTreeMap<EntityKey, Tracked>,
+    /// The totals and the deadlines of `entities`. The queued tasks do not include the unpolled ones.
     busy: usize,
     attempts: usize,
+    queued_workflow_tasks: usize,
+    queued_attempts: usize,
     deadlines: BTreeSet<(UnixNanos, EntityKey)>,
+    /// When a lock was last lifted, and when a worker last had a task.
+    unlocked_at: Option<Instant>,
+    worked_at: Option<Instant>,
+}
+
+/// An entity that waits for something.
+#[derive(Debug)]
+struct Tracked {
+    waits: Waits,
+    /// When `waits.queued` last changed.
+    queued_at: Instant,
+    /// The queues among `waits.queued` that no worker polls.
+    unpolled: BTreeSet<(TaskKind, String)>,
 }
 
 /// A sleep in progress. Dropping it ends the sleep, even if its call was canceled.
@@ -88,6 +114,7 @@ impl TestClock {
         let mut state = self.state.lock();
         state.check_unlock()?;
         state.locks -= 1;
+        state.unlocked_at = Some(Instant::now());
         self.unblocked.notify_one();
         Ok(())
     }
@@ -109,13 +136,21 @@ impl TestClock {
     /// Records what an entity is waiting for after a step.
     pub(super) fn track(&self, key: &EntityKey, waits: Waits) {
         let mut state = self.state.lock();
-        state.forget(key);
+        let (mut queued_at, mut unpolled) = (Instant::now(), BTreeSet::new());
+        if let Some(before) = state.forget(key) {
+            if before.waits.is_busy || before.waits.attempts > 0 {
+                state.worked_at = Some(queued_at);
+            }
+            if before.waits.queued == waits.queued {
+                queued_at = before.queued_at;
+            }
+            // A queue that has lost a task may have a worker now.
+            unpolled = before.unpolled;
+            unpolled.retain(|queue| waits.queued.get(queue) >= before.waits.queued.get(queue));
+        }
         if waits != Waits::default() {
             state.has_run = true;
-            state.busy += usize::from(waits.is_busy);
-            state.attempts += waits.attempts;
-            state.deadlines.extend(waits.deadline.map(|at| (at, key.clone())));
-            state.entities.insert(key.clone(), waits);
+            state.insert(key.clone(), Tracked { waits, queued_at, unpolled });
         }
     }
 
@@ -126,7 +161,8 @@ impl TestClock {
 
     /// Jumps ahead if nothing holds time back, and returns whether it did. Every tracked step must be applied.
     pub(super) fn try_jump(&self) -> bool {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        state.pass_over_unpolled();
         let Some(target) = state.jump_target().filter(|at| self.now() < *at && *at <= SKIP_TARGET_MAX) else {
             return false;
         };
@@ -137,13 +173,18 @@ impl TestClock {
 
     /// Waits until [`TestClock::try_jump`] is worth calling again although no entity has changed.
     pub(super) async fn unblocked(&self) {
-        self.unblocked.notified().await;
+        if self.state.lock().waits_only_for_polls() {
+            drop(tokio::time::timeout(QUIET_TIME, self.unblocked.notified()).await);
+        } else {
+            self.unblocked.notified().await;
+        }
     }
 
     fn begin_sleep(&self, end: UnixNanos, unlocks: bool) -> Result<Sleep<'_>, Unbalanced> {
         let mut state = self.state.lock();
         if unlocks {
             state.check_unlock()?;
+            state.unlocked_at = Some(Instant::now());
         }
         let key = (end, state.next_sleep_id);
         state.next_sleep_id += 1;
@@ -159,21 +200,80 @@ impl State {
     }
 
     fn jump_target(&self) -> Option<UnixNanos> {
-        let holds = usize::try_from(self.locks).unwrap_or(0) + self.attempts;
-        if self.busy > 0 || holds > self.sleeps.values().filter(|unlocks| **unlocks).count() {
+        if self.queued_workflow_tasks > 0 || self.is_held(self.queued_attempts) {
             return None;
         }
         let sleep_end = self.sleeps.keys().next().map(|(end, _)| *end);
         self.deadlines.first().map(|(at, _)| *at).into_iter().chain(sleep_end).min()
     }
 
-    fn forget(&mut self, key: &EntityKey) {
-        let Some(waits) = self.entities.remove(key) else { return };
-        self.busy -= usize::from(waits.is_busy);
-        self.attempts -= waits.attempts;
-        if let Some(at) = waits.deadline {
+    /// Returns whether the locks and the running work hold time back, together with `more_attempts`.
+    fn is_held(&self, more_attempts: usize) -> bool {
+        let holds = usize::try_from(self.locks).unwrap_or(0) + self.attempts + more_attempts;
+        self.busy > 0 || holds > self.sleeps.values().filter(|unlocks| **unlocks).count()
+    }
+
+    fn waits_only_for_polls(&self) -> bool {
+        self.queued_workflow_tasks + self.queued_attempts > 0 && !self.is_held(0)
+    }
+
+    /// Marks the queues as unpolled whose tasks have been the only obstacle for long enough.
+    fn pass_over_unpolled(&mut self) {
+        let is_within = |at: Option<Instant>, time| at.is_some_and(|at| at.elapsed() < time);
+        if !self.waits_only_for_polls()
+            || is_within(self.unlocked_at, UNPOLLED_AFTER)
+            || is_within(self.worked_at, QUIET_TIME)
+        {
+            return;
+        }
+        let is_overdue =
+            |it: &Tracked| it.unpolled.len() < it.waits.queued.len() && it.queued_at.elapsed() >= UNPOLLED_AFTER;
+        let overdue: Vec<_> =
+            self.entities.iter().filter(|(_, it)| is_overdue(it)).map(|(key, _)| key.clone()).collect();
+        for key in overdue {
+            let Some(mut tracked) = self.forget(&key) else { continue };
+            for queue in tracked.waits.queued.keys() {
+                if tracked.unpolled.insert(queue.clone()) {
+                    let (workflow_id, (kind, task_queue)) = (key.workflow_id(), queue);
+                    tracing::warn!(
+                        workflow_id,
+                        task_queue,
+                        ?kind,
+                        "no worker takes this task; the test clock goes on without it"
+                    );
+                }
+            }
+            self.insert(key, tracked);
+        }
+    }
+
+    fn insert(&mut self, key: EntityKey, tracked: Tracked) {
+        self.busy += usize::from(tracked.waits.is_busy);
+        self.attempts += tracked.waits.attempts;
+        self.queued_workflow_tasks += tracked.queued(TaskKind::Workflow);
+        self.queued_attempts += tracked.queued(TaskKind::Activity);
+        self.deadlines.extend(tracked.waits.deadline.map(|at| (at, key.clone())));
+        self.entities.insert(key, tracked);
+    }
+
+    fn forget(&mut self, key: &EntityKey) -> Option<Tracked> {
+        let tracked = self.entities.remove(key)?;
+        self.busy -= usize::from(tracked.waits.is_busy);
+        self.attempts -= tracked.waits.attempts;
+        self.queued_workflow_tasks -= tracked.queued(TaskKind::Workflow);
+        self.queued_attempts -= tracked.queued(TaskKind::Activity);
+        if let Some(at) = tracked.waits.deadline {
             self.deadlines.remove(&(at, key.clone()));
         }
+        Some(tracked)
+    }
+}
+
+impl Tracked {
+    /// Counts the tasks of one kind that wait on queues which may have a worker.
+    fn queued(&self, kind: TaskKind) -> usize {
+        let counts = self.waits.queued.iter().filter(|(queue, _)| queue.0 == kind && !self.unpolled.contains(*queue));
+        counts.map(|(_, count)| count).sum()
     }
 }
 
@@ -199,7 +299,7 @@ mod tests {
         }
     }
 
-    const TIMER: Waits = Waits { is_busy: false, attempts: 0, deadline: Some(100) };
+    const TIMER: Waits = Waits { is_busy: false, attempts: 0, queued: BTreeMap::new(), deadline: Some(100) };
 
     fn locked_with(waits: Waits) -> TestClock {
         let clock = TestClock::new(Arc::new(Stopped), true);
@@ -221,6 +321,22 @@ mod tests {
         assert!(clock.try_jump());
         assert!(!clock.try_jump(), "the first timer has not fired yet");
         assert_eq!(clock.now(), 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_without_a_worker_holds_the_clock_only_for_a_while() {
+        let queued =
+            |tasks, deadline| Waits { queued: [((TaskKind::Activity, "q".into()), tasks)].into(), deadline, ..TIMER };
+        let (clock, key) = (locked_with(queued(2, Some(100))), EntityKey::new("n", "w"));
+        tokio::time::advance(UNPOLLED_AFTER).await;
+        assert_eq!(clock.unlock(), Ok(()));
+        assert!(!clock.try_jump(), "the wait begins when the test needs the clock");
+        tokio::time::advance(UNPOLLED_AFTER).await;
+        assert!(clock.try_jump());
+        clock.track(&key, queued(3, Some(200)));
+        assert!(clock.try_jump(), "the queue is known to have no worker");
+        clock.track(&key, queued(2, Some(300)));
+        assert!(!clock.try_jump(), "a worker may have taken a task");
     }
 
     #[test]

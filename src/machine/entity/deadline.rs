@@ -55,7 +55,8 @@ pub(crate) fn soft(run: &Run) -> Option<UnixNanos> {
 /// Returns the earliest persisted timer or timeout.
 pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
     if let Some(schedule) = &entity.schedule {
-        return schedule.head.wake.as_ref().map(nanos);
+        let offset = crate::schedule::time_offset(&schedule.head);
+        return schedule.head.wake.as_ref().map(|wake| nanos(wake).saturating_sub(offset));
     }
     let run = entity.current().filter(|run| run.is_running())?;
     let rows = run.due.iter().next().map(|(due, ())| due.at);

@@ -103,7 +103,10 @@ impl<'a> Draft<'a> {
             before,
             entity: before.clone(),
             ctx,
-            time_offset: before.current().filter(|run| run.is_running()).map_or(0, Run::time_offset),
+            time_offset: match &before.schedule {
+                Some(schedule) => crate::schedule::time_offset(&schedule.head),
+                None => before.current().filter(|run| run.is_running()).map_or(0, Run::time_offset),
+            },
             writing: BTreeMap::new(),
             purged: Vec::new(),
             callback_results: Vec::new(),
@@ -131,8 +134,8 @@ impl<'a> Draft<'a> {
         self.ctx
     }
 
-    /// Returns the step's time, in the virtual time of the open run. Use it for events and for that run's state, and
-    /// [`StepContext::now`] for anything that outlives the run.
+    /// Returns the step's time, in the virtual time of the open run or the schedule. Use it for events and for their
+    /// state, and [`StepContext::now`] for anything that outlives the run.
     pub fn now(&self) -> UnixNanos {
         self.ctx.now.0.saturating_add(self.time_offset)
     }

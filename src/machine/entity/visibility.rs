@@ -41,7 +41,20 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
         parent_run_id: parent.map(|e| e.run_id.clone()).unwrap_or_default(),
         root_workflow_id: root.map_or_else(|| entity.encoded_id.clone(), |e| e.workflow_id.clone()),
         root_run_id: root.map_or_else(|| run.id.clone(), |e| e.run_id.clone()),
+        priority_key: run.head.listed_priority_key,
     }
+}
+
+/// Returns the current priority key of a workflow or a standalone activity, or 0 if it has none.
+pub(super) fn priority_key(run: &Run) -> i32 {
+    let priority = match run.head.standalone.as_deref() {
+        Some(known) => {
+            let pending = run.activities.iter().next().map(|(_, pending)| pending);
+            pending.or(known.closed.as_ref()).and_then(|activity| activity.priority.as_ref())
+        }
+        None => run.head.priority.as_ref(),
+    };
+    priority.map_or(0, |priority| priority.priority_key)
 }
 
 /// Returns the run's task queue. A standalone activity's queue may have changed since it was started.

@@ -1,16 +1,23 @@
 //! Summarizes what an entity is waiting for, so that a test server knows when it may skip time.
 
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+
+use bristlecone_proto::node::TaskKind;
+
 use crate::entity::{Entity, Run, deadline};
 use crate::time::{UnixNanos, nanos};
 use crate::{activity, nexus};
 
 /// The things that will advance an entity without a new request from a client.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Waits {
-    /// A workflow task or a message to another entity is in flight.
+    /// A worker has a workflow task, or a message to another entity is in flight.
     pub is_busy: bool,
-    /// The number of activity attempts that are running or waiting for a worker.
+    /// The number of activity attempts that are running.
     pub attempts: usize,
+    /// The number of tasks that wait for a worker, by the kind and name of their task queue.
+    pub queued: BTreeMap<(TaskKind, String), usize>,
     /// The next timer, timeout or attempt of a call, in the shard's time. It is in the past while a call is in flight.
     pub deadline: Option<UnixNanos>,
 }
@@ -21,21 +28,27 @@ pub fn waits(entity: &Entity) -> Waits {
     let callbacks = entity.due_callbacks.iter().filter_map(|(_, callback)| callback.call.as_ref()?.due.as_ref());
     let calls = callbacks.map(nanos).chain(run.and_then(next_nexus_call));
     Waits {
-        is_busy: !entity.sends.is_empty() || run.is_some_and(has_active_task),
-        attempts: run.map_or(0, attempts),
+        is_busy: !entity.sends.is_empty() || run.is_some_and(Run::has_started_task),
+        attempts: run.map_or(0, |run| run.activities.iter().filter(|(_, it)| activity::is_started(it)).count()),
+        queued: run.map(queued).unwrap_or_default(),
         deadline: calls.chain(deadline::durable(entity)).min(),
     }
-}
-
-fn has_active_task(run: &Run) -> bool {
-    run.has_started_task() || (run.pending_task().is_some() && !run.is_paused())
 }
 
 fn next_nexus_call(run: &Run) -> Option<UnixNanos> {
     run.nexus_operations.iter().filter_map(|(_, operation)| Some(nexus::pending_call(run, operation)?.due)).min()
 }
 
-fn attempts(run: &Run) -> usize {
-    let pending = run.activities.iter().map(|(_, pending)| pending);
-    pending.filter(|pending| activity::is_started(pending) || (pending.offered && !run.holds_back(pending))).count()
+fn queued(run: &Run) -> BTreeMap<(TaskKind, String), usize> {
+    let mut queued = BTreeMap::new();
+    if run.pending_task().is_some() && !run.has_started_task() && !run.is_paused() {
+        let queue = run.started.task_queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default();
+        queued.insert((TaskKind::Workflow, queue), 1);
+    }
+    for (_, pending) in run.activities.iter() {
+        if pending.offered && !activity::is_started(pending) && !run.holds_back(pending) {
+            *queued.entry((TaskKind::Activity, pending.task_queue.clone())).or_default() += 1;
+        }
+    }
+    queued
 }

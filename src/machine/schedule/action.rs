@@ -33,8 +33,8 @@ use prost::Message;
 use super::{Missed, advance};
 use crate::entity::draft::Draft;
 use crate::time::{SECOND, UnixNanos, nanos, timestamp};
-use crate::workflow::start as workflow_start;
 use crate::workflow::start::policy::{self, Decision};
+use crate::workflow::{start as workflow_start, time_skipping};
 use crate::{Step, payload, reply};
 
 const RECENT_ACTIONS: usize = 10;
@@ -70,6 +70,8 @@ pub(super) fn send_start(
         attributes.indexed_fields.insert(name.to_string(), payload::search_attribute(kind, value));
     }
     let last = if overlapping { Default::default() } else { (*schedule.result).clone() };
+    let (time_skipping_config, time_skipping_state_propagation) =
+        time_skipping::for_started_by(schedule.head.time_skipping.as_deref());
     let request = StartWorkflowExecutionRequest {
         namespace: draft.id().namespace.clone(),
         workflow_id: workflow_id.clone(),
@@ -91,6 +93,8 @@ pub(super) fn send_start(
         user_metadata: workflow.user_metadata.clone(),
         versioning_override: workflow.versioning_override.clone(),
         priority: workflow.priority.clone(),
+        time_skipping_config,
+        time_skipping_state_propagation,
         ..StartWorkflowExecutionRequest::default()
     };
     // The outbox sequence number of the message uniquely identifies the action.
@@ -204,8 +208,11 @@ pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
     let (Some(schedule), Some(request)) = (&input.schedule, &input.request) else {
         return draft.reject(reply::invalid_argument("Request is nil."));
     };
-    let request = match workflow_start::checked(&draft, request, WorkflowIdConflictPolicy::Fail) {
-        Ok(request) => request,
+    // The schedule's time skipping settings are valid, even if the namespace allows none in a client's start.
+    let mut request = request.clone();
+    let time_skipping_config = request.time_skipping_config.take();
+    let request = match workflow_start::checked(&draft, &request, WorkflowIdConflictPolicy::Fail) {
+        Ok(request) => StartWorkflowExecutionRequest { time_skipping_config, ..request },
         Err(rejection) => return draft.reject(rejection),
     };
     match policy::decide(&draft, request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
@@ -216,6 +223,7 @@ pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
             return draft.reject(reply::already_started(message, "", &existing, ""));
         }
     }
+    draft.set_time_offset(time_skipping::inherited_offset(request.time_skipping_state_propagation.as_ref()));
     let run_id = workflow_start::create_run(&mut draft, request, None);
     let by = record::ScheduledBy { workflow_id: schedule.encoded_id.clone(), action: input.action };
     draft.run_mut(&run_id).head.scheduled_by = Some(by);

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
 use prost::Message;
 
 use super::describe::{FutureTimes, future_times};
-use super::{ActionTime, BUFFER_MAX, action, overlap, seed, spend, start_workflow};
+use super::{ActionTime, BUFFER_MAX, action, overlap, seed, spend, start_workflow, time_skipping};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
 use crate::time::{SECOND, UnixNanos, duration_nanos, nanos, timestamp};
@@ -319,7 +319,8 @@ fn set_deadline(draft: &mut Draft<'_>, caught_up: bool, is_held: bool, probes: u
         next_time(draft, schedule, probes)
     };
     let retry = is_held.then(|| now.saturating_add(MEMORY_BACKOFF));
-    let next = next.into_iter().chain(retry).min();
+    let next = time_skipping::advance(draft, next.into_iter().chain(retry).min());
+    let Some(schedule) = &draft.entity().schedule else { return };
     let wake = next.or_else(|| removal_time(schedule));
     if next.is_none() && wake.is_some_and(|wake| wake <= now) {
         draft.set_schedule(None);
@@ -361,6 +362,8 @@ fn removal_time(schedule: &Schedule) -> Option<UnixNanos> {
         return None;
     }
     let last_action = head.recent_actions.last().and_then(|action| action.actual_time);
-    let last = [last_action, head.create_time, head.update_time].iter().flatten().map(nanos).max();
+    // A fast-forward must not remove the schedule before its caller has seen it complete.
+    let skipped_to = head.time_skipping.as_ref().and_then(|skipping| skipping.fast_forward_target);
+    let last = [last_action, head.create_time, head.update_time, skipped_to].iter().flatten().map(nanos).max();
     last.map(|last| last.saturating_add(RETENTION))
 }

@@ -22,6 +22,7 @@ use crate::entity::draft::Draft;
 use crate::time::{UnixNanos, nanos, timestamp};
 use crate::validate::INTERNAL_TASK_QUEUE;
 use crate::validate::search_attributes::with_registered_types;
+use crate::workflow::time_skipping;
 use crate::{Step, payload, reply};
 
 /// The memo field of the visibility record that holds the encoded `ScheduleListInfo`.
@@ -73,6 +74,7 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
         create_time: head.create_time,
         update_time: head.update_time,
         invalid_schedule_error: schedule.spec.as_ref().err().cloned().unwrap_or_default(),
+        time_skipping_info: head.time_skipping.as_deref().map(|skipping| time_skipping::info(skipping, draft.now())),
         ..ScheduleInfo::default()
     };
     let response = DescribeScheduleResponse {

@@ -17,7 +17,7 @@ use crate::time;
 const OVERSIZED_PARSED_BYTES_MAX: usize = 64 << 10;
 
 /// Attributes that the server derives from the execution itself.
-const SYSTEM: [&str; 16] = [
+const SYSTEM: [&str; 17] = [
     "WorkflowId",
     "RunId",
     "WorkflowType",
@@ -34,6 +34,7 @@ const SYSTEM: [&str; 16] = [
     "ParentRunId",
     "RootWorkflowId",
     "RootRunId",
+    "TemporalPriorityKey",
 ];
 
 /// Other attributes that only the server may set.

@@ -19,7 +19,7 @@ pub(crate) mod nexus;
 mod options;
 mod pause;
 pub(crate) mod start;
-mod time_skipping;
+pub(crate) mod time_skipping;
 mod update;
 pub(crate) mod workflow_task;
 

@@ -177,6 +177,8 @@ pub(crate) fn new_run(
         priority: request.priority,
         eager_execution_accepted: eager,
         time_skipping_config: request.time_skipping_config,
+        // Only a schedule sets this. The frontend rejects it in a client's request.
+        time_skipping_state_propagation: request.time_skipping_state_propagation,
         ..WorkflowExecutionStartedEventAttributes::default()
     };
     NewRun {

@@ -9,7 +9,7 @@
 //! | New run | Offset | Settings | Fast-forward and skip count |
 //! |---|---|---|---|
 //! | retry, cron, continue-as-new | inherited | inherited | inherited |
-//! | child | inherited | inherited, unless `disable_propagation` | none |
+//! | child, or run of a schedule | inherited | inherited, unless `disable_propagation` | the target, if `enable_fast_forward_propagation` |
 //! | reset | as at the reset point | as at the reset point, then later changes | likewise |
 
 use bristlecone_proto::entity::{FastForwardState, Rejection, reply::Kind};
@@ -40,6 +40,11 @@ pub(crate) type Inherited = (Option<TimeSkippingConfig>, Option<TimeSkippingStat
 pub fn check_config(config: Option<&mut TimeSkippingConfig>, limits: &Limits) -> Result<(), Rejection> {
     let Some(config) = config else { return Ok(()) };
     check_enabled(limits)?;
+    check_fields(config, limits)
+}
+
+/// The part of [`check_config`] that applies to schedules too.
+pub(crate) fn check_fields(config: &mut TimeSkippingConfig, limits: &Limits) -> Result<(), Rejection> {
     if config.max_session_skip_count <= 0 {
         config.max_session_skip_count = i32::try_from(limits.time_skips_default.max(1)).unwrap_or(i32::MAX);
     }
@@ -124,11 +129,23 @@ pub(crate) fn for_successor(run: &Run) -> Inherited {
 
 /// Returns the settings and state for a child of the run.
 pub(crate) fn for_child(run: &Run) -> Inherited {
-    let config = config(run).filter(|config| !config.disable_propagation);
-    let config = config.map(|config| TimeSkippingConfig { fast_forward_config: None, ..config.clone() });
-    let state = (run.time_offset() > 0).then(|| TimeSkippingStatePropagation {
-        initial_skipped_duration: Some(duration(run.time_offset())),
-        ..TimeSkippingStatePropagation::default()
+    for_started_by(run.head.time_skipping.as_deref())
+}
+
+/// Returns the settings and state for a workflow that a run or a schedule with this clock starts.
+pub(crate) fn for_started_by(skipping: Option<&TimeSkipping>) -> Inherited {
+    let Some(skipping) = skipping else { return (None, None) };
+    let mut config = skipping.config.clone().filter(|config| !config.disable_propagation);
+    let mut target = None;
+    if let Some(config) = &mut config {
+        let is_pending = config.enabled;
+        config.fast_forward_config.take_if(|forward| !(is_pending && forward.enable_fast_forward_propagation));
+        target = config.fast_forward_config.as_ref().and(skipping.fast_forward_target);
+    }
+    let state = (skipping.offset > 0 || target.is_some()).then(|| TimeSkippingStatePropagation {
+        initial_skipped_duration: Some(duration(skipping.offset)),
+        fast_forward_target_time: target,
+        initial_skip_count: 0,
     });
     (config, state)
 }
@@ -140,13 +157,17 @@ pub fn inherited_offset(state: Option<&TimeSkippingStatePropagation>) -> i64 {
 
 /// Returns the run's clock and settings for DescribeWorkflowExecution.
 pub(crate) fn describe(run: &Run, ctx: &StepContext<'_>) -> Option<TimeSkippingInfo> {
-    let skipping = run.head.time_skipping.as_deref()?;
-    Some(TimeSkippingInfo {
-        current_time: Some(timestamp(run.virtual_time(ctx.now))),
+    run.head.time_skipping.as_deref().map(|skipping| info(skipping, run.virtual_time(ctx.now)))
+}
+
+/// Describes a clock that shows `now`.
+pub(crate) fn info(skipping: &TimeSkipping, now: UnixNanos) -> TimeSkippingInfo {
+    TimeSkippingInfo {
+        current_time: Some(timestamp(now)),
         effective_config: skipping.config.clone(),
         fast_forward_info: fast_forward_info(skipping),
         current_session_skip_count: skipping.skip_count,
-    })
+    }
 }
 
 /// Handles `ReadFastForward`. The frontend does the waiting.

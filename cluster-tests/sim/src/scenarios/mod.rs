@@ -33,6 +33,7 @@ mod repair;
 mod restore;
 mod slow_commit;
 mod snapshots;
+mod soft_deletion;
 mod splits;
 mod time_skipping;
 mod upgrade;
@@ -107,6 +108,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("callbacks-beside-dead-destination", Some(Bug::CallbackTimeoutIgnored)),
     ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
     ("deletion-before-stale-leader", Some(Bug::FenceForgotten)),
+    ("soft-deletion", Some(Bug::FrozenDeadlinesLost)),
     ("routing-with-stale-leader", Some(Bug::RoutingNotFenced)),
     ("drainage-with-late-pin", Some(Bug::DrainedAtFirstCount)),
     ("key-created-behind-partition", Some(Bug::StaleKeyDenied)),
@@ -229,6 +231,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "deletion-with-stale-leader" => {
                 metadata::deletion_with_stale_leader(&TestCluster::new(seed, 1).await?).await
             }
+            "soft-deletion" => soft_deletion::stops_and_resumes(&TestCluster::new(seed, 1).await?).await,
             "deletion-before-stale-leader" => {
                 metadata::deletion_before_stale_leader(&TestCluster::new(seed, 1).await?).await
             }

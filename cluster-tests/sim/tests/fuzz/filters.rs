@@ -107,7 +107,7 @@ fn filters() {
         let mut verdict = Verdict::Rejected(String::new());
         for kind in [None, Some(Standalone::Activities), Some(Standalone::NexusOperations)] {
             let parsed = match kind {
-                Some(kind) => Filter::parse_for(kind, &text, &custom),
+                Some(kind) => Filter::parse_for(kind, &text, &custom, 0),
                 None => Filter::parse(&text, &custom),
             };
             let filter = match parsed {

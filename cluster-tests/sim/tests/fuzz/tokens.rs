@@ -27,6 +27,7 @@ fn corpus(tokens: &Tokens) -> Vec<Vec<u8>> {
             after: vec![1, 2, 3].into(),
             namespace_id: namespace_id.into(),
             query_hash: u64::MAX,
+            now: Some(1),
         }),
         tokens.seal(&NamePageToken { after: "default".into(), namespace_id: String::new() }),
         tokens.seal(&ActivityChangeToken { activity_id: "a".into(), transitions: 7, ..ActivityChangeToken::default() }),

@@ -43,8 +43,8 @@ fn expected(service: &str, method: &str) -> &'static str {
         ("AdminService", "PlanRebalance") => CLUSTER_READERS,
         (_, "GetClusterInfo" | "GetSearchAttributes" | "ListNamespaces") => CLUSTER_READERS,
         (_, "RegisterNamespace" | "UpdateNamespace" | "DeprecateNamespace" | "DeleteNamespace") => ADMINS,
-        (_, "AddSearchAttributes" | "RemoveSearchAttributes") => ADMINS,
-        (_, "ListSearchAttributes") => READERS,
+        (_, "AddSearchAttributes" | "RemoveSearchAttributes" | "SoftDeleteNamespace" | "RestoreNamespace") => ADMINS,
+        (_, "ListSearchAttributes" | "DescribeNamespaceRestore") => READERS,
         (_, "SetConcurrencyLimit" | "UnsetConcurrencyLimit") => ADMINS,
         (_, "DescribeConcurrencyLimit" | "ListConcurrencyLimits" | "DescribeUsage") => READERS,
         ("AdminService" | "OperatorService", _) => CLUSTER_ADMINS,
@@ -83,7 +83,8 @@ impl Rpc {
             standard.map(|(service, name)| Self { service: service.into(), method: name.into(), input: None });
         let mut all: Vec<_> = described.chain(standard).collect();
         // The namespace must exist for all other calls.
-        all.sort_by_key(|rpc| ["DeprecateNamespace", "DeleteNamespace"].iter().position(|last| rpc.method == *last));
+        let last = ["SoftDeleteNamespace", "RestoreNamespace", "DeprecateNamespace", "DeleteNamespace"];
+        all.sort_by_key(|rpc| last.iter().position(|last| rpc.method == *last));
         all
     }
 

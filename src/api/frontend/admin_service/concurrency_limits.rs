@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bristlecone_engine::matching::{self, RUNNING_MAX};
 use bristlecone_engine::metadata::concurrency::KEY_LIMITS_MAX;
+use bristlecone_engine::routing::NamespaceData;
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_machine::{Limits, reply};
 use bristlecone_proto::admin::{
@@ -105,11 +106,19 @@ async fn commit(
     let namespace_id = queue.namespace_id.clone();
     let change = meta_call::Kind::ChangeConcurrencyLimit(ChangeConcurrencyLimit { queue: Some(queue), ..change });
     let limit = admin.meta.call(change, deadline).await?.concurrency_limit;
-    admin.namespace_data.fence_shards(&namespace_id, deadline).await.map_err(|mut rejection| {
+    enforce_concurrency_limits(&admin.namespace_data, &namespace_id, deadline).await.map(|()| limit)
+}
+
+/// Returns once every shard follows the namespace's limits, after a change that is already saved.
+pub(crate) async fn enforce_concurrency_limits(
+    data: &NamespaceData,
+    namespace_id: &str,
+    deadline: Instant,
+) -> Result<()> {
+    data.fence_shards(namespace_id, deadline).await.map_err(|mut rejection| {
         rejection.message = format!("the change is saved but may not be in force yet: {}", rejection.message);
         rejection
-    })?;
-    Ok(limit)
+    })
 }
 
 /// Describes those of the requested queues that have a limit.

@@ -68,7 +68,8 @@ pub(crate) use check_replicas::check_replicas;
 pub(crate) use check_visibility::check_visibility;
 pub(crate) use cluster_status::cluster_status;
 pub(crate) use concurrency_limits::{
-    describe_concurrency_limit, list_concurrency_limits, set_concurrency_limit, unset_concurrency_limit,
+    describe_concurrency_limit, enforce_concurrency_limits, list_concurrency_limits, set_concurrency_limit,
+    unset_concurrency_limit,
 };
 pub(crate) use configure_cluster::configure_cluster;
 pub(crate) use create_api_key::create_api_key;

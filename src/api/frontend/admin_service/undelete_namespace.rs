@@ -1,4 +1,4 @@
-//! `UndeleteNamespace` restores a deleted namespace whose deletion delay has not expired.
+//! `UndeleteNamespace` restores a soft-deleted namespace, or a deleted one whose deletion delay has not expired.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{UndeleteNamespaceRequest, UndeleteNamespaceResponse};
@@ -17,11 +17,13 @@ pub(crate) async fn undelete_namespace(
     let view = admin.meta.view();
     let candidates: Vec<_> = view
         .namespaces()
+        .filter(|entry| entry.record.deleted.is_some() || entry.is_frozen())
         .map(|entry| &entry.record)
-        .filter(|record| record.deleted.is_some())
         .filter(|record| record.name == name || record.former.as_ref().is_some_and(|former| former.name == name))
         .collect();
-    let id = match candidates.as_slice() {
+    // A soft-deleted namespace still has the name, so no earlier one could get it back.
+    let holder = candidates.iter().find(|record| record.name == name && record.deleted.is_none());
+    let id = match holder.map_or(candidates.as_slice(), std::slice::from_ref) {
         [] => return Err(reply::not_found(format!("there is no namespace {name} that can be undeleted"))),
         [only] => only.id.clone(),
         several => {

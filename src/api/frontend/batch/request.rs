@@ -182,13 +182,14 @@ pub fn identity(operation: &Operation) -> &str {
 /// Returns the filter that selects a job's executions, or `None` if the job lists them explicitly.
 ///
 /// Except for deletes and resets, the filter matches only running executions. For unpausing activities, it also
-/// requires a paused activity. `custom` holds the namespace's search attributes.
+/// requires a paused activity. `custom` holds the namespace's search attributes, and `now` is the value of `NOW()`.
 ///
 /// # Errors
 /// The query is invalid, is blank, or has a `GROUP BY` clause.
 pub fn filter(
     request: &StartBatchOperationRequest,
     custom: &BTreeMap<String, i32>,
+    now: i64,
 ) -> Result<Option<Filter>, FilterError> {
     use batch_operation_unpause_activities::Activity as A;
     if request.visibility_query.is_empty() {
@@ -199,8 +200,8 @@ pub fn filter(
         return Err(FilterError::Invalid("the query is blank".into()));
     }
     let mut filter = match target_kind(request.operation.as_ref()) {
-        EntityKind::Activity => Filter::parse_for(Standalone::Activities, &request.visibility_query, custom)?,
-        _ => Filter::parse(&request.visibility_query, custom)?,
+        EntityKind::Activity => Filter::parse_for(Standalone::Activities, &request.visibility_query, custom, now)?,
+        _ => Filter::parse_at(&request.visibility_query, custom, now)?,
     };
     if filter.group_by_status {
         return Err(FilterError::NotSupported("'GROUP BY' clause".into()));
@@ -282,7 +283,7 @@ mod tests {
     fn narrows_query_by_operation() {
         let of = |query: &str, operation| {
             let request = StartBatchOperationRequest { visibility_query: query.into(), ..job(operation) };
-            let filter = filter(&request, &BTreeMap::new()).map_err(|error| error.to_string())?;
+            let filter = filter(&request, &BTreeMap::new(), 0).map_err(|error| error.to_string())?;
             Ok::<_, String>(filter.map(|filter| filter.to_string()).unwrap_or_default())
         };
         let asked = "NOT TemporalNamespaceDivision IS NOT NULL AND WorkflowType = 'T'";

@@ -10,19 +10,14 @@ use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceRequest, DeleteNamespaceResponse};
 use bristlecone_storage::planted;
 
-use crate::frontend::{Call, Frontend, Result, errors, namespaces};
+use crate::frontend::{Call, Frontend, Result, namespaces};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: DeleteNamespaceRequest,
 ) -> Result<DeleteNamespaceResponse> {
-    let mut namespace = match (request.namespace.as_str(), request.namespace_id.as_str()) {
-        ("", "") => return Err(errors::namespace_not_set()),
-        (name, "") => frontend.any_namespace(name)?.record.clone(),
-        ("", id) => frontend.namespace_by_id(id)?.record.clone(),
-        _ => return Err(reply::invalid_argument("Only one of namespace name or Id should be set on request.")),
-    };
+    let mut namespace = frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?.record.clone();
     let settings = frontend.settings();
     namespaces::check_deletable(&namespace.name, &settings)?;
     if namespace.deleted.is_none() || (namespace.former.is_some() && request.namespace_delete_delay.is_some()) {

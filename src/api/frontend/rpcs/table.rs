@@ -56,7 +56,7 @@ macro_rules! rpcs {
                         metadata: MetadataAccess::$metadata,
                         long_poll: LongPoll::$long_poll,
                     },
-                    |call, bytes| encoded::handle(bytes, |request: $request| {
+                    |call, bytes| encoded::handle(bytes, call, |call, request: $request| {
                         call.begin_trace(&request, request.target_namespace());
                         call.handle(request)
                     }),

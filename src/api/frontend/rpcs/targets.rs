@@ -10,15 +10,14 @@ use bristlecone_proto::temporal::api::enums::v1::{WorkflowIdConflictPolicy, Work
 use bristlecone_proto::temporal::api::nexus::v1::EndpointSpec;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Variant;
 use bristlecone_proto::temporal::api::operatorservice::v1::{
-    AddSearchAttributesRequest, CreateNexusEndpointRequest, DeleteNamespaceRequest, RemoveSearchAttributesRequest,
-    UpdateNexusEndpointRequest,
+    AddSearchAttributesRequest, CreateNexusEndpointRequest, RemoveSearchAttributesRequest, UpdateNexusEndpointRequest,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::execute_multi_operation_request::operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteWorkerDeploymentVersionRequest, DescribeNamespaceRequest, ExecuteMultiOperationRequest,
     RespondWorkflowTaskCompletedRequest, SignalWithStartWorkflowExecutionRequest, StartBatchOperationRequest,
-    StartWorkflowExecutionRequest, UpdateNamespaceRequest,
+    StartWorkflowExecutionRequest, UpdateNamespaceRequest, UpdateTaskQueueConfigRequest,
 };
 use url::{Position, Url};
 
@@ -63,9 +62,16 @@ pub(super) fn describe_namespace<'a>(request: &'a DescribeNamespaceRequest, _: &
     Target { id: (!request.id.is_empty()).then(|| request.id.clone()), ..Target::default() }
 }
 
-pub(super) fn delete_namespace<'a>(request: &'a DeleteNamespaceRequest, _: &Tokens) -> Target<'a> {
-    let id = (!request.namespace_id.is_empty()).then(|| request.namespace_id.clone());
+pub(super) fn namespace_id<'a>(id: &str, _: &Tokens) -> Target<'a> {
+    let id = (!id.is_empty()).then(|| id.to_owned());
     Target { audit_ids: id.iter().map(|id| ("namespace_id", id.clone())).collect(), id, ..Target::default() }
+}
+
+/// Has a change of a concurrency limit recorded, as the admin service does.
+pub(super) fn queue_config<'a>(request: &'a UpdateTaskQueueConfigRequest, _: &Tokens) -> Target<'a> {
+    let Some(update) = &request.update_queue_concurrency_limit else { return Target::default() };
+    let limit = update.concurrency_limit.map_or_else(|| "null".into(), |limit| limit.concurrent_tasks.to_string());
+    audited([("task_queue", request.task_queue.clone()), ("queue_max", limit)])
 }
 
 pub(super) fn added_attributes<'a>(request: &'a AddSearchAttributesRequest, _: &Tokens) -> Target<'a> {

@@ -7,6 +7,6 @@ use crate::frontend::{Call, Frontend, Result, workers};
 pub async fn handle(frontend: Frontend, _: Call, request: CountWorkersRequest) -> Result<CountWorkersResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
     let all = frontend.workers().heartbeats(&namespace.record.id).await?;
-    let matching = workers::matching(&request.query, all)?;
+    let matching = workers::matching(&request.query, all, frontend.wall())?;
     Ok(CountWorkersResponse { count: i64::try_from(matching.len()).unwrap_or(i64::MAX) })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_engine::metadata::{MetaView, QueueRouting};
+use bristlecone_engine::metadata::{MetaView, QueueRouting, concurrency};
 use bristlecone_machine::time::nanos;
 use bristlecone_machine::{Limits, reply, versioning};
 use bristlecone_proto::node::{QueueDescription, QueueKey, TaskKind};
@@ -59,7 +59,10 @@ pub async fn handle(
     }
     let key = QueueKey { namespace_id: namespace.record.id.clone(), name: queue.name, kind: kind.into() };
     let meta = frontend.meta();
-    let config = meta.queue_config(&key).map(|config| (**config).clone());
+    let mut config = meta.queue_config(&key).map(|config| (**config).clone());
+    if let Some(limit) = meta.concurrency_limits().of_queue(&key).and_then(|limit| concurrency::for_api(limit)) {
+        config.get_or_insert_default().queue_concurrency_limit = Some(limit);
+    }
     let effective = described.rate.map(|requests_per_second| EffectiveRateLimit {
         requests_per_second,
         rate_limit_source: described.rate_source,
@@ -78,6 +81,7 @@ pub async fn handle(
         effective_rate_limit: effective,
         versioning_info: (!is_sticky).then(|| versioning_info(meta.queue_routing(&key.namespace_id, kind, &key.name))),
         task_queue_status: request.include_task_queue_status.then_some(status),
+        fairness_enabled: !is_sticky,
         ..DescribeTaskQueueResponse::default()
     })
 }
@@ -173,7 +177,11 @@ async fn by_version(
             });
         }
     }
-    Ok(DescribeTaskQueueResponse { versions_info: infos.into_iter().collect(), ..DescribeTaskQueueResponse::default() })
+    Ok(DescribeTaskQueueResponse {
+        versions_info: infos.into_iter().collect(),
+        fairness_enabled: true,
+        ..DescribeTaskQueueResponse::default()
+    })
 }
 
 /// Returns the requested build ids and versions, each with whether it is a deployment version that has the queue. The

@@ -14,7 +14,12 @@ pub async fn handle(
 ) -> Result<ListActivityExecutionsResponse> {
     frontend.check_standalone_activities(&request.namespace)?;
     let namespace = frontend.namespace(&request.namespace)?;
-    let filter = frontend.standalone_filter(Standalone::Activities, &request.query, &namespace.record)?;
+    let filter = frontend.standalone_filter(
+        Standalone::Activities,
+        &request.query,
+        &namespace.record,
+        &request.next_page_token,
+    )?;
     let (size, token) = (request.page_size, &request.next_page_token);
     let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, token).await?;
     let executions = page.executions.into_iter().map(activities::list_entry).collect();

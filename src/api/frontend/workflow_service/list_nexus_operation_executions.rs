@@ -14,7 +14,12 @@ pub async fn handle(
 ) -> Result<ListNexusOperationExecutionsResponse> {
     frontend.check_standalone_operations(&request.namespace)?;
     let namespace = frontend.namespace(&request.namespace)?;
-    let filter = frontend.standalone_filter(Standalone::NexusOperations, &request.query, &namespace.record)?;
+    let filter = frontend.standalone_filter(
+        Standalone::NexusOperations,
+        &request.query,
+        &namespace.record,
+        &request.next_page_token,
+    )?;
     let (size, token) = (request.page_size, &request.next_page_token);
     let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, token).await?;
     let operations = page.executions.into_iter().map(nexus_operations::list_entry).collect();

@@ -20,7 +20,7 @@ pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) ->
         Some(token.ok_or_else(|| reply::invalid_argument("invalid next_page_token"))?.after)
     };
     let all = frontend.workers().heartbeats(&namespace.record.id).await?;
-    let mut matching = workers::matching(&request.query, all)?;
+    let mut matching = workers::matching(&request.query, all, frontend.wall())?;
     matching.sort_by(|a, b| a.worker_instance_key.cmp(&b.worker_instance_key));
     if let Some(after) = after {
         matching.retain(|worker| worker.worker_instance_key > after);

@@ -33,17 +33,25 @@ pub(in crate::http) fn append_path(
     Ok(())
 }
 
-/// Sets the fields that a query string names. Like Temporal, ignores names that are not fields.
+/// Sets the fields that a query string names. Returns the names that are not fields, which Temporal ignores.
 ///
 /// # Errors
 /// A value does not match the type of its field. The message is for the client.
-pub(in crate::http) fn append_query(message: &MessageDescriptor, query: &[u8], out: &mut Vec<u8>) -> Result<()> {
+pub(in crate::http) fn append_query(
+    message: &MessageDescriptor,
+    query: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<Vec<String>> {
+    let mut unknown = Vec::new();
     let mut parameters: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for (name, value) in form_urlencoded::parse(query) {
         parameters.entry(name).or_default().push(value.into_owned());
     }
     for (name, values) in parameters {
-        let Some((parents, field)) = resolve(message, &name)? else { continue };
+        let Some((parents, field)) = resolve(message, &name)? else {
+            unknown.push(name.into_owned());
+            continue;
+        };
         if values.len() > 1 && !field.is_list() {
             return Err(format!("too many values for field {:?}: {}", field.name(), values.join(", ")));
         }
@@ -55,7 +63,7 @@ pub(in crate::http) fn append_query(message: &MessageDescriptor, query: &[u8], o
         }
         out.extend(wrap(&parents, encoded));
     }
-    Ok(())
+    Ok(unknown)
 }
 
 /// Returns the field with a dotted name, after the fields that lead to it, or `None` if there is no such field.

@@ -60,6 +60,11 @@ pub(super) const METRICS: &[Metric] = &[
     counter("service_requests_malformed", "Requests that were rejected before they were decoded.")
         .by(&["reason"])
         .zeroed(&[&["encoding", "depth", "elements"]]),
+    counter(
+        "service_fields_not_honored",
+        "Requests with a `field` that the server does not act on, by its `treatment`.",
+    )
+    .by(&["field", "treatment"]),
     counter("service_waits_ended_by_deletion", "Long polls that ended because their namespace was deleted."),
     counter("service_waits_interrupted", "Long polls that were told to poll again in place of a transient error."),
     counter("visibility_queries_rejected", "Searches whose query was not accepted.")

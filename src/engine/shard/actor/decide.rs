@@ -67,6 +67,11 @@ impl Actor {
         // The entity may have been evicted or blocked since the message became ready.
         let Some(cached) = self.entities.unblocked(&key) else { return self.admit(message) };
         self.passed_barrier = std::mem::replace(&mut cached.turn, Turn::Idle) == Turn::ReadyAfterBarrier;
+        // A soft deadline has no row from which it could be read again.
+        if is_wake(&message.body) && self.deadlines.is_frozen(&key) && machine::deadline(&cached.entity).soft.is_none()
+        {
+            return self.wakes.finished();
+        }
         if let Some(deadline) = message.deadline
             && deadline <= Instant::now()
         {
@@ -511,7 +516,8 @@ fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
 
 /// Returns whether a message uses a name that its namespace has lost or is about to lose, through deletion or
 /// undeletion. A deletion fences the shard first and renames the namespace afterwards, so the leader may know of the
-/// deletion but not yet of the rename.
+/// deletion but not yet of the rename. A soft-deleted namespace keeps its name, but accepts nothing under it.
 fn is_renamed(namespace: &NamespaceEntry, id: &EntityId) -> bool {
-    !id.namespace.is_empty() && (id.namespace != namespace.record.name || namespace.awaits_rename())
+    !id.namespace.is_empty()
+        && (id.namespace != namespace.record.name || namespace.awaits_rename() || namespace.is_frozen())
 }

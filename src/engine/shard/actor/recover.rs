@@ -60,6 +60,7 @@ impl Actor {
         let now = time.read(ctx.time());
         let backlog = Backlog::unread(slots.clone(), CacheShare::new(&ctx.memory.backlogs, group.id()));
         let mut deadlines = Deadlines::new(CacheShare::new(&ctx.memory.deadlines, group.id()));
+        deadlines.set_frozen(ctx.meta.borrow().frozen_namespaces(), &slots);
         let scan = deadlines.first_scan(slots.clone(), now);
         let outbox = Outbox::unread(slots.clone());
         let Channels { mailbox, reoffer, split, stop, monitor } = channels;

@@ -82,7 +82,7 @@ pub(super) fn scan(
 fn rest_of_slot(filter: &Filter, from: &ScanPosition) -> Filter {
     let attribute = Attribute { name: "WorkflowId".into(), kind: Kind::Keyword };
     let order_by = vec![Sort { attribute, descending: false }];
-    let filter = Filter { condition: filter.condition.clone(), group_by_status: false, order_by };
+    let filter = Filter { condition: filter.condition.clone(), order_by, ..Filter::default() };
     if from.workflow_id.is_empty() {
         return filter;
     }

@@ -23,6 +23,7 @@ impl Draft<'_> {
         let mut rows = Vec::with_capacity(8);
         self.align_record();
         self.make_closed_runs_due();
+        self.list_priorities();
         let is_counted = self.ctx.has_feature(Feature::Quotas);
         if is_counted {
             rows.extend(Some(self.count_usage()).filter(|change| !change.is_zero()).map(Row::Usage));
@@ -80,6 +81,20 @@ impl Draft<'_> {
         for run_id in closed {
             if archival::needs_archival(self, &run_id) {
                 archival::make_due(self, &run_id);
+            }
+        }
+    }
+
+    /// Copies the priority key of each changed run to where its visibility record is derived from.
+    fn list_priorities(&mut self) {
+        if !self.ctx.has_feature(Feature::Api164) {
+            return;
+        }
+        for run_id in self.writing.keys() {
+            let Some(run) = self.entity.runs.get_mut(run_id) else { continue };
+            let key = visibility::priority_key(run);
+            if run.head.listed_priority_key != key {
+                Arc::make_mut(run).head.listed_priority_key = key;
             }
         }
     }
@@ -217,10 +232,13 @@ impl Draft<'_> {
     }
 
     fn visibility_row(&self, before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
-        // An open workflow's record changes only with its status, memo or search attributes. For a standalone activity,
-        // the start delay and task queue can change too.
+        // An open workflow's record changes only with its status, memo, search attributes or priority. For a
+        // standalone activity, the start delay and task queue can change too.
         let same = |before: &Run| {
-            before.head.status == now.head.status && Arc::ptr_eq(&before.fields, &now.fields) && now.is_running()
+            before.head.status == now.head.status
+                && before.head.listed_priority_key == now.head.listed_priority_key
+                && Arc::ptr_eq(&before.fields, &now.fields)
+                && now.is_running()
         };
         if now.head.standalone.is_none() && before.is_some_and(same) {
             return;

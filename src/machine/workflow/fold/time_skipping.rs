@@ -41,14 +41,13 @@ pub fn configured(run: &mut Run, event: &HistoryEvent, config: Option<TimeSkippi
     if config.is_none() && run.head.time_skipping.is_none() {
         return;
     }
-    let skipping = TimeSkipping {
-        fast_forward_target: fast_forward_target(config.as_ref(), event.event_time.as_ref().map_or(0, nanos)),
-        config,
-        offset: run.time_offset(),
-        fast_forward_completed: false,
-        skip_count: 0,
-    };
-    run.head.time_skipping = Some(Box::new(skipping));
+    run.head.time_skipping = Some(session(config, run.time_offset(), event.event_time.as_ref().map_or(0, nanos)));
+}
+
+/// Returns the state after new settings, for a clock that is `offset` ahead of real time and shows `now`.
+pub fn session(config: Option<TimeSkippingConfig>, offset: i64, now: UnixNanos) -> Box<TimeSkipping> {
+    let fast_forward_target = fast_forward_target(config.as_ref(), now);
+    Box::new(TimeSkipping { config, offset, fast_forward_target, fast_forward_completed: false, skip_count: 0 })
 }
 
 /// Advances the clock to the event's target, and stops skipping after the fast-forward or the last allowed skip.
@@ -60,6 +59,11 @@ pub fn transitioned(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionTi
     if a.disabled_after_fast_forward {
         complete_fast_forward(skipping);
     }
+    count_skip(skipping);
+}
+
+/// Counts a skip, and stops skipping after the last allowed one.
+pub fn count_skip(skipping: &mut TimeSkipping) {
     skipping.skip_count = skipping.skip_count.saturating_add(1);
     let count = skipping.skip_count;
     if let Some(config) = &mut skipping.config {
@@ -72,7 +76,8 @@ fn fast_forward_target(config: Option<&TimeSkippingConfig>, from: UnixNanos) -> 
     Some(timestamp(from.saturating_add(duration_nanos(fast_forward.duration.as_ref()))))
 }
 
-fn complete_fast_forward(skipping: &mut TimeSkipping) {
+/// Marks the fast-forward as completed, which stops skipping.
+pub fn complete_fast_forward(skipping: &mut TimeSkipping) {
     skipping.fast_forward_completed = true;
     if let Some(config) = &mut skipping.config {
         config.enabled = false;

@@ -29,7 +29,7 @@ use bristlecone_proto::entity::{EntityId, NexusCallResult, input};
 use bristlecone_proto::record::NexusOperation;
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{EventReference, Reference};
 use bristlecone_proto::temporal::api::common::v1::{Link, link};
-use bristlecone_proto::temporal::api::enums::v1::{EventType, NamespaceState};
+use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::{Variant as Target, Worker};
 use bristlecone_proto::temporal::api::nexus::v1::request::{Capabilities, Variant};
 use bristlecone_proto::temporal::api::nexus::v1::{CancelOperationRequest, Request, StartOperationRequest};
@@ -188,7 +188,7 @@ impl Attempt<'_> {
         let services = self.call.services;
         // A stored endpoint names its target namespace by id.
         let namespace = services.ctx.metadata.view().namespace_by_id(&worker.namespace).cloned();
-        let Some(namespace) = namespace.filter(|entry| entry.record.state() != NamespaceState::Deleted) else {
+        let Some(namespace) = namespace.filter(|entry| !entry.is_deleted()) else {
             // The namespace may be undeleted, or the endpoint may get another target.
             let error = HandlerError::with_retry(ErrorType::NotFound, "invalid endpoint target", Some(true));
             return Report::of_handler(error);

@@ -110,8 +110,13 @@ impl Scheduler {
     async fn take_turn(&mut self, destination: Destination, floors: Floors) {
         let epoch = Arc::clone(&self.epoch);
         let (ctx, now) = (&epoch.services.ctx, epoch.calls.now());
-        // This node's metadata may be behind. Otherwise the namespace has been purged, and the rows are gone.
-        let namespace = ctx.meta.borrow().namespace_by_id(&destination.namespace_id).map(|it| it.record.name.clone());
+        // If the namespace is unknown, this node's metadata may be behind. Otherwise it has been purged, with its rows.
+        let namespace = ctx
+            .meta
+            .borrow()
+            .namespace_by_id(&destination.namespace_id)
+            .filter(|it| !it.is_frozen())
+            .map(|it| it.record.name.clone());
         let Some(namespace) = namespace else { return epoch.postpone(&floors) };
         let settings = ctx.dynamic.for_destination(&namespace, &destination.name);
         // An open breaker must not keep callbacks from expiring, so calls that have waited that long bypass it.

@@ -53,7 +53,9 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
         Ok(entry) => entry,
         Err(rejection) => return AttemptOutcome::Failed(rejection),
     };
-    let filter = match request::filter(&request, &entry.record.search_attributes) {
+    // The time at which the job's activity was first scheduled is the same in all of its attempts.
+    let now = task.scheduled_time.as_ref().map_or(0, bristlecone_machine::time::nanos);
+    let filter = match request::filter(&request, &entry.record.search_attributes, now) {
         Ok(filter) => filter,
         Err(error) => return AttemptOutcome::Invalid(format!("invalid query: {error}")),
     };
@@ -144,8 +146,15 @@ impl Run<'_> {
         let mut attempt = 0;
         let reason = loop {
             self.rate_limiter.acquire().await;
-            // A held cluster rejects the operation, which must not use up its retries.
-            drop(self.frontend.metadata().watch().wait_for(|view| !view.is_held()).await);
+            // A held cluster or a frozen namespace rejects the operation, which must not count as its failure.
+            let id = self.targets.namespace_id;
+            drop(
+                self.frontend
+                    .metadata()
+                    .watch()
+                    .wait_for(|view| !view.is_held() && !view.frozen_namespaces().contains(id))
+                    .await,
+            );
             let rejection = match self.executor.operate(&target).await {
                 Ok(()) => return (target, true),
                 Err(OperationError::Permanent(reason)) => break reason,

@@ -27,8 +27,26 @@ rpcs! {
         DeleteNamespace {
             types: DeleteNamespaceRequest => DeleteNamespaceResponse,
             handler: delete_namespace, status: Served,
-            permission: NamespaceAdmin, target: delete_namespace,
+            permission: NamespaceAdmin, target: namespace_id(namespace_id),
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
+        }
+        SoftDeleteNamespace {
+            types: SoftDeleteNamespaceRequest => SoftDeleteNamespaceResponse,
+            handler: soft_delete_namespace, status: Served,
+            permission: NamespaceAdmin, target: namespace_id(namespace_id),
+            scope: Namespace, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
+        }
+        RestoreNamespace {
+            types: RestoreNamespaceRequest => RestoreNamespaceResponse,
+            handler: restore_namespace, status: Served,
+            permission: NamespaceAdmin, target: namespace_id(namespace_id),
+            scope: Namespace, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
+        }
+        DescribeNamespaceRestore {
+            types: DescribeNamespaceRestoreRequest => DescribeNamespaceRestoreResponse,
+            handler: describe_namespace_restore, status: Served,
+            permission: NamespaceRead, target: namespace_id(namespace_id),
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Read, long_poll: Never,
         }
         ListClusters {
             types: ListClustersRequest => ListClustersResponse,

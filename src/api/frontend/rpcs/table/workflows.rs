@@ -665,7 +665,7 @@ rpcs! {
         UpdateTaskQueueConfig {
             types: UpdateTaskQueueConfigRequest => UpdateTaskQueueConfigResponse,
             handler: update_task_queue_config, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: queue_config,
             scope: Namespace, quota: Metadata, priority: Normal, metadata: Cached, long_poll: Never,
             held: Accepted,
         }

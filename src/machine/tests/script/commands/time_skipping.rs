@@ -1,7 +1,8 @@
 //! Script commands for time skipping.
 //!
 //! The settings are `skip=on` or `skip=off`, with `skips=2` for the limit, `forward=1h` and `forward-id=f` for a
-//! fast-forward, and `alone` to disable propagation. `fast-forward` reads the state of the fast-forward. `clock` prints
+//! fast-forward, `forward-all` to propagate that, and `alone` to disable propagation. `fast-forward` reads the state of
+//! the fast-forward. `clock` prints
 //! the current run's virtual time, the times of its latest events, and the real times at which its tasks were queued.
 
 use bristlecone_machine::time::{RealTime, nanos};
@@ -27,7 +28,11 @@ impl Commands {
 }
 
 pub fn config(line: &Line) -> Option<TimeSkippingConfig> {
-    let fast_forward = |nanos| FastForwardConfig { id: line.or("forward-id", "f"), duration: duration(Some(nanos)) };
+    let fast_forward = |nanos| FastForwardConfig {
+        id: line.or("forward-id", "f"),
+        duration: duration(Some(nanos)),
+        enable_fast_forward_propagation: line.has("forward-all"),
+    };
     Some(TimeSkippingConfig {
         enabled: line.value("skip")? == "on",
         fast_forward_config: line.nanos("forward").map(fast_forward),

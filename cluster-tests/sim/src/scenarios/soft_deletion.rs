@@ -1,0 +1,73 @@
+//! A soft-deleted namespace fires no timer and loses no run, and its restore fires the timers that became due.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
+use bristlecone_proto::temporal::api::operatorservice::v1::{RestoreNamespaceRequest, SoftDeleteNamespaceRequest};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    GetWorkflowExecutionHistoryRequest, TerminateWorkflowExecutionRequest,
+};
+use bristlecone_storage::runtime::Clock;
+use tokio::time::sleep;
+
+use super::metadata::{exists, register, set_retention};
+use super::{TestCluster, complete_task};
+use crate::script;
+use crate::tenants::execution;
+use crate::wire::Wire;
+
+/// The first timer is in its leader's memory at the deletion. The second becomes due under the next leader.
+const TIMERS: [(&str, u64); 2] = [("near", 20_000), ("far", 150_000)];
+const HOUR_MS: u64 = 3_600_000;
+/// How far another node's clock may be behind, in seconds.
+const CLOCK_SKEW_MAX: i64 = 2;
+
+pub(super) async fn stops_and_resumes(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (shard, [_, _, node]) = cluster.roles().await?;
+    let (tenant, mut api) = (register(cluster, &node).await?, cluster.api(&node));
+    let namespace = || tenant.name.clone();
+    for (id, ms) in TIMERS {
+        api.start_workflow_execution(tenant.start(id)).await?;
+        complete_task(&api, &tenant.name, vec![script::timer("t", ms)]).await?;
+    }
+    api.start_workflow_execution(tenant.start("closed")).await?;
+    let workflow_execution = execution("closed", "");
+    api.terminate_workflow_execution(TerminateWorkflowExecutionRequest {
+        namespace: namespace(),
+        workflow_execution,
+        ..Default::default()
+    })
+    .await?;
+
+    let wire = Wire { node: Arc::clone(&node), call_faults: Arc::clone(&cluster.world.call_faults) };
+    let mut operator = OperatorServiceClient::new(wire);
+    operator.soft_delete_namespace(SoftDeleteNamespaceRequest { namespace: namespace(), ..Default::default() }).await?;
+    set_retention(&node, 1_000).await?;
+    sleep(Duration::from_secs(100)).await;
+    cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await?;
+    sleep(Duration::from_secs(100)).await;
+    set_retention(&node, HOUR_MS).await?;
+
+    let restored = node.clock.wall() / 1_000_000_000;
+    operator.restore_namespace(RestoreNamespaceRequest { namespace: namespace(), ..Default::default() }).await?;
+    ensure!(exists(cluster, &node, "closed").await?, "violated: soft-deletion: retention removed a run");
+    sleep(Duration::from_secs(5)).await;
+    for (id, _) in TIMERS {
+        let read = GetWorkflowExecutionHistoryRequest {
+            namespace: namespace(),
+            execution: execution(id, ""),
+            ..Default::default()
+        };
+        let events = api.get_workflow_execution_history(read).await?.into_inner().history.unwrap_or_default().events;
+        let fired =
+            events.iter().find(|event| event.event_type() == EventType::TimerFired).and_then(|it| it.event_time);
+        ensure!(
+            fired.is_some_and(|fired| fired.seconds + CLOCK_SKEW_MAX >= restored),
+            "violated: soft-deletion: the timer of {id} fired at {fired:?}, and the restore was at {restored}"
+        );
+    }
+    Ok(())
+}

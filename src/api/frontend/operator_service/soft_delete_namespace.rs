@@ -1,0 +1,29 @@
+//! `SoftDeleteNamespace` stops a namespace until it is restored or deleted. It keeps its name and all of its data.
+
+use bristlecone_proto::Feature;
+use bristlecone_proto::node::{DeleteNamespace, meta_call};
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::operatorservice::v1::{SoftDeleteNamespaceRequest, SoftDeleteNamespaceResponse};
+
+use crate::frontend::{Call, Frontend, Result, namespaces};
+
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: SoftDeleteNamespaceRequest,
+) -> Result<SoftDeleteNamespaceResponse> {
+    let namespace = frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?;
+    let namespace = namespaces::in_state(namespace, &[NamespaceState::Registered, NamespaceState::SoftDeleted])?;
+    frontend.meta().require(Feature::Api164, "soft deletion")?;
+    if !namespace.is_frozen() {
+        namespaces::check_deletable(&namespace.record.name, &frontend.settings())?;
+        let mut record = namespace.record.clone();
+        record.set_state(NamespaceState::SoftDeleted);
+        // Callers of an endpoint that targets the namespace keep retrying, as they do while it has no worker.
+        let delete = DeleteNamespace { namespace: Some(record), allow_targets: true };
+        frontend.metadata().call(meta_call::Kind::DeleteNamespace(delete), call.work_deadline()).await?;
+    }
+    // Otherwise a leader with stale metadata would go on firing timers. A retry of the call fences again.
+    frontend.namespace_data().fence_shards(&namespace.record.id, call.work_deadline()).await?;
+    Ok(SoftDeleteNamespaceResponse {})
+}

@@ -1,0 +1,242 @@
+//! Finds the fields of a request that the server does not act on, so that none is dropped silently.
+//!
+//! # Contract
+//! `screen/fields.txt` has a decision for every field of every request. [`Findings`] collects the fields that are not
+//! simply honored, during the pass that checks a request's shape. Once the call is authorized, [`Frontend::screen`]
+//! rejects it, or counts and logs them.
+//!
+//! Nothing is known about a field that the descriptors lack. Current SDKs often send such fields to older servers, so
+//! they are rejected only in the calls that the table marks as `strict`: those that change configuration.
+
+mod table;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_base::memory::shape::{self, MessageType, Screen, Seen};
+use bristlecone_machine::reply::invalid_argument;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use table::{Rule, TABLE, Treatment};
+use tokio::time::Instant;
+
+use super::{Frontend, Result};
+
+/// The least time between two log lines about one field, or about the unknown fields of one message type.
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
+/// The name under which unknown parameters of an HTTP request are counted.
+const QUERY_STRING: &str = "query string";
+
+/// The fields of one request that the server does not act on. Each appears once, so its size is bounded by the table.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    /// The cluster's feature level when the call arrived.
+    feature_level: u32,
+    rules: Vec<&'static Rule>,
+    /// One unknown field of each message type, by the type's name. A field with a value takes precedence.
+    unknown: BTreeMap<&'static str, Unknown>,
+}
+
+#[derive(Debug)]
+struct Unknown {
+    /// The field's number, or the parameter's name.
+    label: String,
+    /// Whether ignoring it could change the meaning of the request.
+    has_value: bool,
+}
+
+/// When each field was last logged. The keys are names from the descriptors, which bounds their number.
+#[derive(Debug, Default)]
+pub(super) struct FieldLog(Mutex<BTreeMap<&'static str, Instant>>);
+
+/// What the log and the errors say about a call.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Screened<'a> {
+    pub operation: &'a str,
+    pub namespace: &'a str,
+    pub client: &'a str,
+}
+
+impl Findings {
+    /// Creates the findings for a request that is about to be checked.
+    pub(super) fn new(feature_level: u32) -> Self {
+        Self { feature_level, ..Self::default() }
+    }
+
+    /// Notes a parameter of an HTTP request that sets no field. Proxies and browsers add some, so it is never rejected.
+    pub(super) fn note_parameter(&mut self, name: &str) {
+        self.unknown.insert(QUERY_STRING, Unknown { label: format!("{name:.64}"), has_value: false });
+    }
+
+    /// Returns whether there is nothing to report.
+    pub(super) fn is_empty(&self) -> bool {
+        self.rules.is_empty() && self.unknown.is_empty()
+    }
+}
+
+impl Screen for Findings {
+    fn keeps(&mut self, field: &Seen<'_>) -> bool {
+        if !field.is_known() {
+            let (name, has_value) = (field.message.name(), !field.is_empty());
+            if self.unknown.get(name).is_none_or(|known| has_value && !known.has_value) {
+                self.unknown.insert(name, Unknown { label: field.number.to_string(), has_value });
+            }
+            // The decoder drops it.
+            return true;
+        }
+        let Some(rule) = TABLE.rule(field.message, field.number).filter(|_| !field.is_empty()) else { return true };
+        let is_too_new = rule.since.is_some_and(|feature| self.feature_level < feature.level());
+        let is_served = matches!(rule.treatment, Treatment::Honored | Treatment::Optional) && !is_too_new;
+        if !is_served && !self.rules.iter().any(|known| std::ptr::eq(*known, rule)) {
+            self.rules.push(rule);
+        }
+        // A field that is essential stays, because the request is either rejected or found to be allowed after all.
+        !is_too_new || rule.treatment == Treatment::Honored
+    }
+}
+
+impl Frontend {
+    /// Counts and logs the findings in a request of type `package`.`name`, and decides whether the call may go on.
+    ///
+    /// # Errors
+    /// - `INVALID_ARGUMENT`: the request has a field that the table rejects, or is strict and has an unknown field.
+    /// - `FAILED_PRECONDITION`: it has an essential field that needs a higher feature level.
+    /// - `UNAVAILABLE`: the node could not confirm the feature level.
+    pub(super) async fn screen(
+        &self,
+        findings: Findings,
+        (package, name): (&str, &str),
+        call: Screened<'_>,
+    ) -> Result<()> {
+        let is_strict =
+            !findings.unknown.is_empty() && MessageType::named(package, name).is_some_and(|it| TABLE.is_strict(it));
+        self.report_unknown(&findings, is_strict, call)?;
+        for rule in findings.rules {
+            let field = rule.name.as_str();
+            match (rule.treatment, rule.since) {
+                (Treatment::Honored, None) => {}
+                (Treatment::Honored, Some(feature)) => {
+                    self.catch_up_unadmitted().await?;
+                    self.meta().require(feature, field).inspect_err(|_| count(field, "rejected"))?;
+                }
+                (Treatment::Rejected, _) => {
+                    count(field, "rejected");
+                    return Err(invalid_argument(format!("{field} is not supported: {}", rule.reason)));
+                }
+                (Treatment::Hint, _) => {
+                    count(field, "hint");
+                    tracing::debug!(field, operation = call.operation, "request field has no effect");
+                }
+                (Treatment::Ignored, _) => self.report(field, "ignored", rule.reason, call),
+                (Treatment::Optional, _) => self.report(field, "ignored", "the upgrade is not finalized", call),
+            }
+        }
+        Ok(())
+    }
+
+    /// Screens a request to one of the server's own services, in which only unknown fields can occur. If `is_strict`,
+    /// they are rejected. A malformed request passes, and is left to the decoder.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` for an unknown field.
+    pub(crate) fn screen_own(&self, package: &str, operation: &str, request: Bytes, is_strict: bool) -> Result<()> {
+        let (mut findings, name) = (Findings::default(), format!("{operation}Request"));
+        if MessageType::named(package, &name).is_none()
+            || shape::check_screened(package, &name, request, &mut findings).is_err()
+        {
+            return Ok(());
+        }
+        self.report_unknown(&findings, is_strict, Screened { operation, namespace: "", client: "" })
+    }
+
+    fn report_unknown(&self, findings: &Findings, is_strict: bool, call: Screened<'_>) -> Result<()> {
+        for (message, Unknown { label, has_value }) in &findings.unknown {
+            if is_strict && *has_value && self.settings_of(call.namespace).frontend.rejects_unknown_fields {
+                count(message, "rejected");
+                return Err(invalid_argument(format!(
+                    "{message} has the field number {label}, which this version of the server does not know and would \
+                     ignore; leave it out, upgrade the server, or set bristlecone.rejectUnknownFields to false"
+                )));
+            }
+            self.report(message, "unknown", &format!("this version does not know its field {label:?}"), call);
+        }
+        Ok(())
+    }
+
+    fn report(&self, field: &'static str, treatment: &'static str, reason: &str, call: Screened<'_>) {
+        count(field, treatment);
+        if self.field_log().is_due(field) {
+            let (namespace, client) = (format!("{:.100}", call.namespace), format!("{:.100}", call.client));
+            tracing::warn!(field, reason, operation = call.operation, namespace, client, "request field ignored");
+        }
+    }
+}
+
+impl FieldLog {
+    /// Returns whether `field` should be logged now, and if so, notes that it was.
+    fn is_due(&self, field: &'static str) -> bool {
+        let mut logged = self.0.lock();
+        let is_due = logged.get(field).is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        if is_due {
+            logged.insert(field, Instant::now());
+        }
+        is_due
+    }
+}
+
+fn count(field: &'static str, treatment: &'static str) {
+    metrics::counter!("service_fields_not_honored", "field" => field, "treatment" => treatment).increment(1);
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::FEATURE_LEVEL_MAX;
+    use bristlecone_proto::temporal::api::common::v1::{FastForwardConfig, TimeSkippingConfig};
+    use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
+    use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest as Start;
+    use prost::{Message, Name};
+
+    use super::*;
+
+    /// Returns the request that the handler would get, and the names of the fields that were found.
+    fn screened(encoded: Vec<u8>, feature_level: u32) -> (Start, Vec<&'static str>) {
+        let mut findings = Findings::new(feature_level);
+        let checked = shape::check_screened(Start::PACKAGE, Start::NAME, encoded.into(), &mut findings).unwrap();
+        (Start::decode(checked.bytes).unwrap(), findings.rules.into_iter().map(|rule| rule.name.as_str()).collect())
+    }
+
+    #[test]
+    fn newer_fields_are_removed_or_reported_below_their_feature_level() {
+        let forward = FastForwardConfig { enable_fast_forward_propagation: true, ..Default::default() };
+        let time_skipping_config =
+            Some(TimeSkippingConfig { fast_forward_config: Some(forward), ..Default::default() });
+        let essential = Start { workflow_id: "w".into(), time_skipping_config, ..Start::default() };
+        let whole = Start {
+            propagated_nexus_serialization_context: Some(PropagatedSerializationContext::default()),
+            eager_worker_control_task_queue: "q".into(),
+            ..essential.clone()
+        };
+        let hint = "StartWorkflowExecutionRequest.eager_worker_control_task_queue";
+        assert_eq!(screened(whole.encode_to_vec(), FEATURE_LEVEL_MAX), (whole.clone(), vec![hint]));
+        let found = vec![
+            "FastForwardConfig.enable_fast_forward_propagation",
+            "StartWorkflowExecutionRequest.propagated_nexus_serialization_context",
+            hint,
+        ];
+        assert_eq!(screened(whole.encode_to_vec(), 2), (essential, found));
+    }
+
+    #[test]
+    fn a_field_with_its_default_value_is_not_reported() {
+        // The field `eager_worker_control_task_queue`, with an empty string.
+        assert_eq!(screened(vec![0x82, 0x02, 0], FEATURE_LEVEL_MAX), (Start::default(), Vec::new()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_field_is_logged_once_per_interval() {
+        let log = FieldLog::default();
+        assert_eq!(["a", "a", "b"].map(|field| log.is_due(field)), [true, false, true]);
+        tokio::time::advance(LOG_INTERVAL).await;
+        assert!(log.is_due("a"));
+    }
+}

@@ -1,0 +1,32 @@
+//! `bristlecone cluster soft-delete`: stops a namespace, and keeps its data.
+
+use bristlecone_proto::temporal::api::operatorservice::v1::SoftDeleteNamespaceRequest;
+use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
+use serde_json::json;
+
+use super::super::Outcome;
+use super::Output;
+use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::output::{print_json, print_line};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Name of the namespace.
+    namespace: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let Args { namespace, target } = args;
+    let mut operator = OperatorServiceClient::new(target.channel(REQUEST_TIMEOUT).await?);
+    let request = SoftDeleteNamespaceRequest { namespace: namespace.clone(), ..Default::default() };
+    operator.soft_delete_namespace(request).await.map_err(rpc_error)?;
+    match target.output {
+        Output::Json => print_json(&json!({ "namespace": namespace, "soft_deleted": true })),
+        Output::Table => {
+            print_line(format_args!("namespace {namespace} was soft-deleted; `cluster undelete` restores it"))
+        }
+    }
+    Ok(Outcome::Done)
+}
