@@ -82,7 +82,8 @@ async def test_task_queue_config_sets_and_shows_the_limit_of_the_whole_queue(cli
     service, activities = client.workflow_service, TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY
 
     async def update(tasks, kind=activities):
-        request = UpdateTaskQueueConfigRequest(namespace="default", task_queue=name, task_queue_type=kind, identity="me")
+        request = UpdateTaskQueueConfigRequest(namespace="default", task_queue=name, task_queue_type=kind)
+        request.identity = "me"
         request.update_queue_concurrency_limit.reason = "the database"
         if tasks is not None:
             request.update_queue_concurrency_limit.concurrency_limit.concurrent_tasks = tasks

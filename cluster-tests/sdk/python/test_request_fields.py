@@ -62,7 +62,8 @@ def counts(port):
 
 
 async def test_configuration_with_an_unknown_field_is_rejected(client, name):
-    assert "RateLimit has the field number 999" in await send(NODES[0], "UpdateTaskQueueConfig", rate_limit(name, UNKNOWN))
+    error = await send(NODES[0], "UpdateTaskQueueConfig", rate_limit(name, UNKNOWN))
+    assert "RateLimit has the field number 999" in error
     describe = DescribeTaskQueueRequest(namespace="default", task_queue={"name": name}, report_config=True)
     describe.task_queue_type = TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY
     assert not (await client.workflow_service.describe_task_queue(describe, retry=True)).HasField("config")

@@ -84,7 +84,8 @@ async def test_now_keeps_its_value_across_pages_and_in_a_batch_job(client, clien
 
     async def terminated_all():
         describe = DescribeBatchOperationRequest(namespace="default", job_id=name)
-        return (await client.workflow_service.describe_batch_operation(describe, retry=True)).complete_operation_count == 5
+        described = await client.workflow_service.describe_batch_operation(describe, retry=True)
+        return described.complete_operation_count == 5
 
     await until(terminated_all)
 

@@ -91,8 +91,8 @@ class Outwaits:
 
     @workflow.run
     async def run(self) -> int:
-        began, abandon = workflow.now(), workflow.ParentClosePolicy.ABANDON
-        await workflow.start_child_workflow(Sleeps.run, 1, id="orphan", task_queue="nobody", parent_close_policy=abandon)
+        began, abandon = workflow.now(), dict(parent_close_policy=workflow.ParentClosePolicy.ABANDON)
+        await workflow.start_child_workflow(Sleeps.run, 1, id="orphan", task_queue="nobody", **abandon)
         timeouts = dict(schedule_to_start_timeout=HOUR, start_to_close_timeout=HOUR)
         with contextlib.suppress(ActivityError):
             await workflow.execute_activity("missing", task_queue="nobody", **timeouts)
@@ -272,7 +272,8 @@ async def test_sdk_fast_forwards_workflows_and_schedules_on_a_development_server
 async def test_schedules_skip_no_time_on_a_cluster_by_default(client, name):
     action = ScheduleActionStartWorkflow(Sleeps.run, 0, id=name, task_queue=name)
     schedule = await client.create_schedule(name, Schedule(action=action, spec=ScheduleSpec()))
-    assert (await rpc_error(TimeSkipper(client).fast_forward_schedule(schedule, DAY)))[0] == RPCStatusCode.PERMISSION_DENIED
+    status, _ = await rpc_error(TimeSkipper(client).fast_forward_schedule(schedule, DAY))
+    assert status == RPCStatusCode.PERMISSION_DENIED
     await schedule.delete()
 
 

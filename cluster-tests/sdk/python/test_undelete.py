@@ -87,9 +87,9 @@ async def test_soft_deletion_stops_a_namespace_until_it_is_restored(client, work
     # The same delay passes in another namespace.
     await client.execute_workflow(Greeting.run, "other", id=name, task_queue=name, start_delay=delay)
 
-    resumed = datetime.now(timezone.utc)
+    resumed, by_id = datetime.now(timezone.utc), RestoreNamespaceRequest(namespace_id=(await info(client, name)).id)
     for _ in range(2):
-        await operator.restore_namespace(RestoreNamespaceRequest(namespace_id=(await info(client, name)).id), retry=True)
+        await operator.restore_namespace(by_id, retry=True)
     restore = await operator.describe_namespace_restore(describe, retry=True)
     assert restore.state == NamespaceRestoreState.NAMESPACE_RESTORE_STATE_COMPLETED
     assert restore.start_time.ToDatetime(timezone.utc) >= resumed

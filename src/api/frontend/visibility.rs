@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! A page token holds the sort key of the last row returned, the namespace id and a hash of the query, so it is valid
-//! only for that query. It also holds the time of `NOW()`, which is therefore the same on all pages. Every full page has
-//! a token, so the last page may be empty.
+//! only for that query. It also holds the time of `NOW()`, which is therefore the same on all pages. Every full page
+//! has a token, so the last page may be empty.
 
 use std::collections::BTreeMap;
 

@@ -24,7 +24,7 @@ const ALIASES: [(&str, &str); 10] = [
     ("system.timeSkippingMaxSkipPerSession", "frontend.WorkflowTimeSkippingMaxSkipPerSession"),
 ];
 
-/// A key that chooses between Temporal's two schedulers, and is newer than [`KNOWN`]. The SDKs' test environments set it.
+/// A key newer than [`KNOWN`] that chooses between Temporal's two schedulers. The Go SDK's test environment sets it.
 const SCHEDULER_ROLLOUT: &str = "history.chasmSchedulerCreationRolloutPercent";
 
 /// Keys for features that are always enabled here, each with a description of the feature.

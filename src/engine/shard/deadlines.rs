@@ -7,8 +7,8 @@
 //! only when they become near, so slots are never polled. If the near rows exceed the shard's share of memory, the rows
 //! that are due last are evicted, and are read again as the earlier ones fire.
 //!
-//! The rows of a frozen namespace stay in the store, but scans pass over them and the actor drops their wakes. All slots
-//! are read again when a namespace thaws.
+//! The rows of a frozen namespace stay in the store, but scans pass over them and the actor drops their wakes. All
+//! slots are read again when a namespace thaws.
 
 mod near;
 

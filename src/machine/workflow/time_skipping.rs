@@ -9,7 +9,7 @@
 //! | New run | Offset | Settings | Fast-forward and skip count |
 //! |---|---|---|---|
 //! | retry, cron, continue-as-new | inherited | inherited | inherited |
-//! | child, or run of a schedule | inherited | inherited, unless `disable_propagation` | the target, if `enable_fast_forward_propagation` |
+//! | child, scheduled run | inherited | inherited, unless `disable_propagation` | only the target, on request |
 //! | reset | as at the reset point | as at the reset point, then later changes | likewise |
 
 use bristlecone_proto::entity::{FastForwardState, Rejection, reply::Kind};

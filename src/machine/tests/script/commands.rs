@@ -412,6 +412,7 @@ impl Commands {
             "cross_namespace_commands" => limits.cross_namespace_commands = number != 0,
             "starts_are_spaced" => limits.starts_are_spaced = number != 0,
             "time_skipping_enabled" => limits.time_skipping_enabled = number != 0,
+            "schedule_time_skipping_enabled" => limits.schedule_time_skipping_enabled = number != 0,
             "search_attribute_bytes_max" => limits.search_attribute_bytes_max = number as usize,
             "activity_failure_bytes_max" => limits.activity_failure_bytes_max = number as usize,
             other => panic!("unknown limit {other}"),

@@ -142,6 +142,7 @@ fn patch(line: &Line) -> Option<SchedulePatch> {
         backfill_request: backfill.into_iter().collect(),
         pause: line.or("pause", ""),
         unpause: line.or("unpause", ""),
+        time_skipping_config: super::time_skipping::config(line),
     })
 }
 

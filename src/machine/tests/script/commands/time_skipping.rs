@@ -2,8 +2,8 @@
 //!
 //! The settings are `skip=on` or `skip=off`, with `skips=2` for the limit, `forward=1h` and `forward-id=f` for a
 //! fast-forward, `forward-all` to propagate that, and `alone` to disable propagation. `fast-forward` reads the state of
-//! the fast-forward. `clock` prints
-//! the current run's virtual time, the times of its latest events, and the real times at which its tasks were queued.
+//! the fast-forward. `clock` prints the current run's virtual time, the times of its latest events, and the real times
+//! at which its tasks were queued.
 
 use bristlecone_machine::time::{RealTime, nanos};
 use bristlecone_proto::entity::input::Kind;
