@@ -21,7 +21,12 @@ const ALIASES: [(&str, &str); 9] = [
     ("chasm.callback.allowedAddresses", "component.callbacks.allowedAddresses"),
     ("frontend.maxCallbacksPerWorkflow", "system.maxCallbacksPerWorkflow"),
     ("history.continueAsNewMinInterval", "history.workflowIdReuseMinimalInterval"),
+    ("system.workflowTimeSkippingEnabled", "frontend.WorkflowTimeSkippingEnabled"),
+    ("system.timeSkippingMaxSkipPerSession", "frontend.WorkflowTimeSkippingMaxSkipPerSession"),
 ];
+
+/// A key newer than [`KNOWN`] that chooses between Temporal's two schedulers. The Go SDK's test environment sets it.
+const SCHEDULER_ROLLOUT: &str = "history.chasmSchedulerCreationRolloutPercent";
 
 /// Keys for features that are always enabled here, each with a description of the feature.
 const ALWAYS_ON: [(&str, &str); 11] = [
@@ -66,7 +71,7 @@ pub fn classify(name: &str) -> KeyKind {
         KeyKind::Alias(key)
     } else if let Some(feature) = lookup(&ALWAYS_ON) {
         KeyKind::AlwaysOn(feature)
-    } else if is_known(name) {
+    } else if is_known(name) || name.eq_ignore_ascii_case(SCHEDULER_ROLLOUT) {
         KeyKind::NoEffect
     } else if contains_key(OTHER_RELEASES, name) {
         KeyKind::OtherRelease

@@ -66,7 +66,7 @@ impl Target {
         Ok(AdminServiceClient::new(self.channel(timeout).await?).max_decoding_message_size(RESPONSE_BYTES_MAX))
     }
 
-    /// Like [`Target::connect`], for any service.
+    /// Like [`Target::connect`], for a client of any service.
     pub(crate) async fn channel(&self, timeout: Duration) -> anyhow::Result<ApiChannel> {
         let connection = self.resolve()?;
         let mut failures = Vec::new();

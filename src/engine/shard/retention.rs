@@ -232,7 +232,8 @@ impl Sweeper {
 impl Policy {
     fn of(entry: &NamespaceEntry) -> Self {
         let archives = entry.for_machine.archives.any() && !planted!(PurgedBeforeArchived);
-        let mut retentions = OUTCOMES.map(|(status, _)| (status, entry.for_machine.retention_of(status)));
+        let retention = |status| if entry.is_frozen() { 0 } else { entry.for_machine.retention_of(status) };
+        let mut retentions = OUTCOMES.map(|(status, _)| (status, retention(status)));
         let periods = retentions.map(|(_, period)| period).into_iter();
         if planted!(ShortestRetentionForAll) || planted!(LongestRetentionForAll) {
             let period = if planted!(ShortestRetentionForAll) { periods.min() } else { periods.max() };

@@ -178,6 +178,8 @@ pub(crate) fn new_run(
         eager_execution_accepted: eager,
         propagated_nexus_serialization_context: request.propagated_nexus_serialization_context,
         time_skipping_config: request.time_skipping_config,
+        // Only a schedule sets this. The frontend rejects it in a client's request.
+        time_skipping_state_propagation: request.time_skipping_state_propagation,
         ..WorkflowExecutionStartedEventAttributes::default()
     };
     NewRun {
