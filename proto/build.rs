@@ -50,6 +50,7 @@ const BOXED: &[&str] = &[
     ".bristlecone.entity.v1.Reply.kind.describe_standalone",
     ".bristlecone.record.v1.Head.standalone",
     ".bristlecone.record.v1.Head.routing",
+    ".bristlecone.record.v1.Head.admission",
     ".bristlecone.record.v1.Head.time_skipping",
     ".bristlecone.record.v1.Activity.permit",
     ".bristlecone.record.v1.Standalone.closed_operation",

@@ -320,6 +320,23 @@ Exit codes:
   1  The command failed
   2  A queue's broker did not respond, or is waiting for a shard (describe and list)";
 
+pub(super) const WORKFLOW_LIMIT: &str = "\
+Examples:
+  # At most 10 exports at once, and at most 50 workflows of any type for each fairness key
+  bristlecone workflow-limit set -n shop --type Export --max 10
+  bristlecone workflow-limit set -n shop --all-types --per-key 50
+
+  # See how many run and wait
+  bristlecone workflow-limit list -n shop
+  bristlecone workflow-limit describe -n shop --type Export
+
+  bristlecone workflow-limit unset -n shop --type Export --all
+
+Exit codes:
+  0  Success
+  1  The command failed
+  2  The broker did not respond, or is counting the running workflows (describe and list)";
+
 pub(super) const DOCTOR: &str = "\
 Examples:
   # Check every node, and write a file to attach to a bug report

@@ -39,6 +39,7 @@ mod start_dev;
 mod task_queue;
 mod version;
 mod visibility;
+mod workflow_limit;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -107,6 +108,9 @@ enum Command {
     /// Manage the concurrency limits of task queues.
     #[command(subcommand)]
     TaskQueue(task_queue::Command),
+    /// Limit how many workflows of a type or a fairness key run at the same time.
+    #[command(subcommand, after_help = help::WORKFLOW_LIMIT)]
+    WorkflowLimit(workflow_limit::Command),
     /// Verify or rebuild the visibility index.
     #[command(subcommand, after_help = help::VISIBILITY)]
     Visibility(visibility::Command),
@@ -199,6 +203,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Doctor(args) => doctor::run(&args),
         Command::Auth(command) => auth::run(command),
         Command::TaskQueue(command) => task_queue::run(command),
+        Command::WorkflowLimit(command) => workflow_limit::run(command),
         Command::Visibility(command) => visibility::run(command),
         Command::Archive(command) => archive::run(command),
         Command::Backup(command) => backup::run(command),

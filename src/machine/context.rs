@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::Feature;
 use bristlecone_proto::node::TaskKind;
-use bristlecone_proto::record::Head;
+use bristlecone_proto::record::{ConcurrencyLimit, Head};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
 use bytes::Bytes;
@@ -84,6 +84,11 @@ pub trait NamespaceLookup: core::fmt::Debug {
     /// its broker may then start attempts.
     fn has_dispatch_limit(&self, _namespace_id: &str, _task_queue: &str) -> bool {
         false
+    }
+
+    /// Returns the record with a namespace's limits on running workflows, if it has any.
+    fn workflow_limits(&self, _namespace_id: &str) -> Option<&ConcurrencyLimit> {
+        None
     }
 
     /// Returns the namespace with this id, for validating a child workflow that starts in it. `None` is treated as a

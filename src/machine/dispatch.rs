@@ -15,12 +15,12 @@ use bristlecone_proto::entity::input::Kind;
 
 use crate::activity::standalone;
 use crate::entity::draft::Draft;
-use crate::entity::{archival, delete, outbox, tasks, wake};
+use crate::entity::{archival, delete, outbox, permits, tasks, wake};
 use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
     terminate, time_skipping, update, workflow_task,
 };
-use crate::{Row, Step, activity, callback, nexus, reply, schedule};
+use crate::{Row, Step, activity, admission, callback, nexus, reply, schedule};
 
 /// Applies an input to the draft's entity.
 pub(crate) fn decide(draft: Draft<'_>, input: &Kind) -> Step {
@@ -54,6 +54,8 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::StartWorkflowTask(input) => workflow_task::start_workflow_task(draft, input),
         Kind::UndoWorkflowTaskStart(input) => workflow_task::undo_workflow_task_start(draft, input),
         Kind::StickyUnavailable(input) => workflow_task::sticky_unavailable(draft, input),
+        Kind::AdmitWorkflow(input) => admission::admit(draft, input),
+        Kind::CountWorkflow(input) => admission::count(draft, input),
         Kind::PersistTaskStart(input) => workflow_task::persist_task_start(draft, input),
         Kind::CompleteWorkflowTask(input) => workflow_task::complete_workflow_task(draft, input),
         Kind::FailWorkflowTask(input) => workflow_task::fail_workflow_task(draft, input),
@@ -197,9 +199,10 @@ fn release(mut draft: Draft<'_>) -> Step {
         return draft.unchanged(reply::done());
     }
     draft.record_mut().quarantined.clear();
-    // The shard removes the task rows of a quarantined entity, so that they do not block their queues.
+    // The shard removes the task and permit rows of a quarantined entity, so that they do not block their queues.
     let tasks = tasks::waiting(draft.entity());
+    let permit = draft.entity().current().and_then(|run| Some(permits::of_run(run, Some(admission::permit(run)?))));
     let mut step = draft.finish(reply::done());
-    step.rows.extend(tasks.into_iter().map(|(key, task)| Row::Task { key, task: Some(task) }));
+    step.rows.extend(tasks.into_iter().map(|(key, task)| Row::Task { key, task: Some(task) }).chain(permit));
     step
 }

@@ -246,6 +246,11 @@ impl Run {
         self.head.status == bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus::Paused as i32
     }
 
+    /// Returns whether a workflow limit keeps the run's tasks from workers; see [`crate::admission`].
+    pub fn awaits_admission(&self) -> bool {
+        self.head.admission.as_ref().is_some_and(|admission| admission.is_waiting)
+    }
+
     /// Returns whether the first workflow task is waiting for a start delay, cron time or retry backoff.
     pub fn is_backing_off(&self) -> bool {
         self.head.first_task_backoff_until.is_some()

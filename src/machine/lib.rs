@@ -23,6 +23,7 @@
 extern crate alloc;
 
 pub mod activity;
+pub mod admission;
 pub mod budget;
 pub mod callback;
 pub mod context;

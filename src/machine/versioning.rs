@@ -60,9 +60,11 @@ impl Route {
         queue: &str,
         key_version: &str,
     ) -> Self {
-        if let Some(pinned) = parse(key_version)
-            && (kind != TaskKind::Activity || lookup.version_has_queue(namespace_id, &pinned, kind, queue))
-        {
+        let is_pinned = parse(key_version).is_some_and(|pinned| {
+            kind != TaskKind::Activity || lookup.version_has_queue(namespace_id, &pinned, kind, queue)
+        });
+        // In an admission queue, the version is a lane.
+        if is_pinned || kind == TaskKind::Admission {
             return Self::to(Target { version: key_version.into(), revision: 0 });
         }
         let route = lookup.queue_route(namespace_id, kind, queue);

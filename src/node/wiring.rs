@@ -37,6 +37,7 @@ use crate::jobs::namespace_deletion::NamespaceDeletion;
 use crate::jobs::outbound;
 use crate::jobs::outbound::call::Services;
 use crate::jobs::outbound::http::HttpClient;
+use crate::jobs::workflow_limits::WorkflowCounting;
 
 /// Most idle entities that one shard caches.
 const ENTITIES_MAX: usize = 8_000;
@@ -67,7 +68,7 @@ pub(super) struct Components {
     pub admin: Admin,
     pub backup: Arc<BackupAgent>,
     /// The background jobs, with their names.
-    pub jobs: [(&'static str, BoxFuture<'static, ()>); 5],
+    pub jobs: [(&'static str, BoxFuture<'static, ()>); 6],
     pub reconciler: Arc<ReconcilerContext>,
 }
 
@@ -141,6 +142,10 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         ("backup", BackupJob::new(backup.clone(), clocks.clone()).run().boxed()),
         ("archiver", archiver),
         ("outbound calls", outbound),
+        (
+            "workflow limits",
+            WorkflowCounting::new(router.clone(), namespace_data.clone(), visibility.clone()).run().boxed(),
+        ),
     ];
     let reconciler = Arc::new(ReconcilerContext {
         me,

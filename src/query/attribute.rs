@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::{activity, nexus};
+use bristlecone_machine::{activity, admission, nexus};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
@@ -58,6 +58,9 @@ pub const PREDEFINED: [(&str, Kind); 17] = [
     ("TemporalExternalPayloadSizeBytes", Kind::Int),
 ];
 
+/// Predefined attributes that Temporal lacks. They can be queried, but are not listed.
+const OWN: [(&str, Kind); 1] = [(admission::WAITS_ATTRIBUTE, Kind::Bool)];
+
 /// Attribute that marks internal executions, such as schedules and batch jobs. They are hidden from queries that do not
 /// mention it.
 pub const NAMESPACE_DIVISION: &str = "TemporalNamespaceDivision";
@@ -100,7 +103,7 @@ const RESERVED: [&str; 4] = ["NamespaceId", "MemoEncoding", "Memo", "VisibilityT
 
 /// Returns the type of a built-in (system or predefined) attribute, or `None` for any other name.
 pub fn type_of(name: &str) -> Option<Kind> {
-    SYSTEM.iter().chain(&PREDEFINED).find(|(known, _)| *known == name).map(|(_, kind)| *kind)
+    SYSTEM.iter().chain(&PREDEFINED).chain(&OWN).find(|(known, _)| *known == name).map(|(_, kind)| *kind)
 }
 
 /// Returns whether `name` is reserved, so that it cannot be used for a custom search attribute.

@@ -198,6 +198,10 @@ bugs! {
     PermitsForgotten,
     /// A broker enforces a concurrency limit before all shards have reported their running attempts.
     SilentShardUncounted,
+    /// A new workflow limit does not count the runs that began earlier.
+    EarlierRunsUncounted,
+    /// A child waits for the permits that its ancestors hold.
+    ParentsKeepPermits,
     /// A request to all shards trusts the shard map, and does not check which slots the responses cover.
     FanOutIncomplete,
     /// Continue-as-new drops the receipts that deduplicate incoming messages.

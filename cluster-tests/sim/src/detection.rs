@@ -60,6 +60,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::WallClock => &["timers"],
         Bug::SkipMovesShardTime => &["time-skipping"],
         Bug::PermitsForgotten | Bug::SilentShardUncounted => &["concurrency"],
+        Bug::EarlierRunsUncounted | Bug::ParentsKeepPermits => &["workflow-limits"],
         Bug::LostMemoryApplied | Bug::HoleApplied => {
             &["durability", "consistency", "liveness of rows", "exactly-once", "linearizability", "lists", "replay"]
         }

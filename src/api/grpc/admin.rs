@@ -137,9 +137,11 @@ admin_rpcs! {
     ReleaseWorkflow(ReleaseWorkflowRequest) -> ReleaseWorkflowResponse: ClusterAdmin,
         release_workflow(request, deadline), audit [namespace, workflow_id];
     SetConcurrencyLimit(SetConcurrencyLimitRequest) -> SetConcurrencyLimitResponse: NamespaceAdmin,
-        set_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, key_max];
+        set_concurrency_limit(request, claims, deadline),
+        audit [namespace, task_queue, workflow_type, queue_max, key_default_max, key_max];
     UnsetConcurrencyLimit(UnsetConcurrencyLimitRequest) -> UnsetConcurrencyLimitResponse: NamespaceAdmin,
-        unset_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, keys, all];
+        unset_concurrency_limit(request, claims, deadline),
+        audit [namespace, task_queue, workflow_type, queue_max, key_default_max, keys, all];
     DescribeUsage(DescribeUsageRequest) -> DescribeUsageResponse: NamespaceRead,
         describe_usage(request), audit [namespace];
     DescribeConcurrencyLimit(DescribeConcurrencyLimitRequest) -> DescribeConcurrencyLimitResponse: NamespaceRead,

@@ -1,10 +1,11 @@
-//! `bristlecone task-queue limit`: changes and shows the concurrency limits of task queues.
+//! `bristlecone task-queue limit`: changes and shows the concurrency limits of task queues. `workflow-limit` shares
+//! its arguments and their handling.
 
 mod view;
 
 use anyhow::Context;
 use bristlecone_proto::admin::{
-    DescribeConcurrencyLimitRequest, ListConcurrencyLimitsRequest, SetConcurrencyLimitRequest,
+    DescribeConcurrencyLimitRequest, LimitedQueue, ListConcurrencyLimitsRequest, SetConcurrencyLimitRequest,
     UnsetConcurrencyLimitRequest,
 };
 use clap::{ArgGroup, Subcommand};
@@ -25,11 +26,11 @@ pub(super) enum LimitCommand {
     ///
     /// A limit of 0 stops dispatch. Running attempts are never interrupted, and those that started while the queue had
     /// no limit are not counted.
-    Set(SetArgs),
+    Set(SetArgs<QueueArgs>),
     /// Remove limits. Requires the namespace's admin role.
-    Unset(UnsetArgs),
+    Unset(UnsetArgs<QueueArgs>),
     /// Show a queue's limits, its running and waiting activities, and the keys that are at their limit.
-    Describe(DescribeArgs),
+    Describe(DescribeArgs<QueueArgs>),
     /// List the task queues of a namespace that have limits.
     List(Scope),
 }
@@ -43,8 +44,14 @@ pub(super) struct Scope {
     target: Target,
 }
 
+/// The arguments that select what is limited.
+pub(super) trait Subject: clap::Args {
+    /// Returns the subject's task queue or workflow type, without a limit.
+    fn into_parts(self) -> (LimitedQueue, Scope);
+}
+
 #[derive(Debug, clap::Args)]
-struct QueueArgs {
+pub(super) struct QueueArgs {
     /// The task queue.
     #[arg(long, short, value_name = "NAME")]
     task_queue: String,
@@ -54,30 +61,30 @@ struct QueueArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("limits").required(true).multiple(true)))]
-pub(super) struct SetArgs {
-    /// Limit for the whole queue.
+pub(super) struct SetArgs<S: Subject> {
+    /// Limit for all fairness keys together.
     #[arg(long, value_name = "COUNT", group = "limits")]
     max: Option<u32>,
-    /// Limit for each fairness key that has no limit of its own. Activities without a key share one such limit.
+    /// Limit for each fairness key that has no limit of its own. Those without a key share one such limit.
     #[arg(long, value_name = "COUNT", group = "limits")]
     per_key: Option<u32>,
-    /// Limit for one fairness key. Repeatable. An empty KEY stands for the activities without a key.
+    /// Limit for one fairness key. Repeatable. An empty KEY stands for those without a key.
     #[arg(long, value_name = "KEY=COUNT", value_parser = parse_key_limit, group = "limits")]
     key: Vec<(String, u32)>,
     /// A note that `describe` shows until the next change.
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]
-    queue: QueueArgs,
+    subject: S,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("limits").required(true).multiple(true)))]
-pub(super) struct UnsetArgs {
-    /// Remove all limits of the queue.
+pub(super) struct UnsetArgs<S: Subject> {
+    /// Remove the total limit and those of all keys.
     #[arg(long, group = "limits", conflicts_with_all = ["max", "per_key", "key"])]
     all: bool,
-    /// Remove the limit for the whole queue.
+    /// Remove the limit for all fairness keys together.
     #[arg(long, group = "limits")]
     max: bool,
     /// Remove the limit for fairness keys that have no limit of their own.
@@ -90,16 +97,16 @@ pub(super) struct UnsetArgs {
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]
-    queue: QueueArgs,
+    subject: S,
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct DescribeArgs {
+pub(super) struct DescribeArgs<S: Subject> {
     /// Show this fairness key instead of the 100 busiest. Repeatable.
     #[arg(long, value_name = "KEY")]
     key: Vec<String>,
     #[command(flatten)]
-    queue: QueueArgs,
+    subject: S,
 }
 
 pub(super) fn run(Command::Limit(command): Command) -> anyhow::Result<Outcome> {
@@ -108,16 +115,17 @@ pub(super) fn run(Command::Limit(command): Command) -> anyhow::Result<Outcome> {
             LimitCommand::Set(args) => set(args).await,
             LimitCommand::Unset(args) => unset(args).await,
             LimitCommand::Describe(args) => describe(args).await,
-            LimitCommand::List(scope) => list(scope).await,
+            LimitCommand::List(scope) => list(scope, false).await,
         }
     })
 }
 
-async fn set(args: SetArgs) -> anyhow::Result<Outcome> {
-    let QueueArgs { task_queue, scope } = args.queue;
+pub(super) async fn set(args: SetArgs<impl Subject>) -> anyhow::Result<Outcome> {
+    let (subject, scope) = args.subject.into_parts();
     let request = SetConcurrencyLimitRequest {
         namespace: scope.namespace()?,
-        task_queue,
+        task_queue: subject.task_queue.clone(),
+        workflow_type: subject.workflow_type.clone(),
         queue_max: args.max,
         key_default_max: args.per_key,
         key_max: args.key.into_iter().collect(),
@@ -125,15 +133,16 @@ async fn set(args: SetArgs) -> anyhow::Result<Outcome> {
     };
     let set =
         call_with_retries(&scope.target, async |admin| admin.set_concurrency_limit(request.clone()).await).await?;
-    view::print_limit(scope.target.output, &request.task_queue, set.limit.as_ref());
+    view::print_limit(scope.target.output, &LimitedQueue { limit: set.limit, ..subject });
     Ok(Outcome::Done)
 }
 
-async fn unset(args: UnsetArgs) -> anyhow::Result<Outcome> {
-    let QueueArgs { task_queue, scope } = args.queue;
+pub(super) async fn unset(args: UnsetArgs<impl Subject>) -> anyhow::Result<Outcome> {
+    let (subject, scope) = args.subject.into_parts();
     let request = UnsetConcurrencyLimitRequest {
         namespace: scope.namespace()?,
-        task_queue,
+        task_queue: subject.task_queue.clone(),
+        workflow_type: subject.workflow_type.clone(),
         queue_max: args.max,
         key_default_max: args.per_key,
         keys: args.key,
@@ -142,29 +151,42 @@ async fn unset(args: UnsetArgs) -> anyhow::Result<Outcome> {
     };
     let left =
         call_with_retries(&scope.target, async |admin| admin.unset_concurrency_limit(request.clone()).await).await?;
-    view::print_limit(scope.target.output, &request.task_queue, left.limit.as_ref());
+    view::print_limit(scope.target.output, &LimitedQueue { limit: left.limit, ..subject });
     Ok(Outcome::Done)
 }
 
-async fn describe(args: DescribeArgs) -> anyhow::Result<Outcome> {
-    let QueueArgs { task_queue, scope } = args.queue;
-    let request =
-        DescribeConcurrencyLimitRequest { namespace: scope.namespace()?, task_queue, fairness_keys: args.key };
+pub(super) async fn describe(args: DescribeArgs<impl Subject>) -> anyhow::Result<Outcome> {
+    let (subject, scope) = args.subject.into_parts();
+    let request = DescribeConcurrencyLimitRequest {
+        namespace: scope.namespace()?,
+        task_queue: subject.task_queue.clone(),
+        workflow_type: subject.workflow_type.clone(),
+        fairness_keys: args.key,
+    };
     let described =
         call_with_retries(&scope.target, async |admin| admin.describe_concurrency_limit(request.clone()).await).await?;
     match &described.queue {
         Some(queue) => view::print_queue(scope.target.output, queue),
-        None => view::print_limit(scope.target.output, &request.task_queue, None),
+        None => view::print_limit(scope.target.output, &subject),
     }
     Ok(view::outcome(described.queue.as_slice()))
 }
 
-async fn list(scope: Scope) -> anyhow::Result<Outcome> {
+/// Lists the limits on workflows, or those of task queues.
+pub(super) async fn list(scope: Scope, of_workflows: bool) -> anyhow::Result<Outcome> {
     let request = ListConcurrencyLimitsRequest { namespace: scope.namespace()? };
     let listed =
         call_with_retries(&scope.target, async |admin| admin.list_concurrency_limits(request.clone()).await).await?;
-    view::print_list(scope.target.output, &listed.queues);
-    Ok(view::outcome(&listed.queues))
+    let (title, limits) =
+        if of_workflows { ("WORKFLOW TYPE", listed.workflows) } else { ("TASK QUEUE", listed.queues) };
+    view::print_list(scope.target.output, title, &limits);
+    Ok(view::outcome(&limits))
+}
+
+impl Subject for QueueArgs {
+    fn into_parts(self) -> (LimitedQueue, Scope) {
+        (LimitedQueue { task_queue: self.task_queue, ..LimitedQueue::default() }, self.scope)
+    }
 }
 
 impl Scope {

@@ -22,12 +22,15 @@ pub(super) fn outcome(queues: &[LimitedQueue]) -> Outcome {
 }
 
 /// Prints a queue's limits, without their use.
-pub(super) fn print_limit(output: Output, task_queue: &str, limit: Option<&ConcurrencyLimit>) {
-    match (output, limit) {
-        (Output::Json, _) => print_json(&json!({ "task_queue": task_queue, "limit": limit.map(limit_json) })),
-        (Output::Table, None) => print_line(format_args!("task queue {task_queue} has no concurrency limit")),
+pub(super) fn print_limit(output: Output, queue: &LimitedQueue) {
+    let (field, label, name) = subject(queue);
+    match (output, queue.limit.as_ref()) {
+        (Output::Json, limit) => print_json(&json!({ field: name, "limit": limit.map(limit_json) })),
+        (Output::Table, None) => {
+            print_line(format_args!("{} {} has no concurrency limit", label.to_lowercase(), name_text(name)))
+        }
         (Output::Table, Some(limit)) => {
-            print_fields(limit_fields(task_queue, limit));
+            print_fields(limit_fields(queue, limit));
             if !limit.key_max.is_empty() {
                 let mut rows = table(&["KEY", "LIMIT"]);
                 rows.add_rows(limit.key_max.iter().map(|(key, max)| [key_text(key), max.to_string()]));
@@ -42,7 +45,7 @@ pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
     if output == Output::Json {
         return print_json(&queue_json(queue));
     }
-    let mut fields = limit_fields(&queue.task_queue, &queue.limit.clone().unwrap_or_default());
+    let mut fields = limit_fields(queue, &queue.limit.clone().unwrap_or_default());
     fields.push(("State", state_text(queue.status.as_ref())));
     let Some(status) = &queue.status else { return print_fields(fields) };
     fields.push(("Running", status.running.to_string()));
@@ -66,18 +69,17 @@ pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
     }
 }
 
-/// Prints one line for each queue.
-pub(super) fn print_list(output: Output, queues: &[LimitedQueue]) {
+/// Prints one line for each queue. `title` is that of the first column.
+pub(super) fn print_list(output: Output, title: &str, queues: &[LimitedQueue]) {
     if output == Output::Json {
         return print_json(&queues.iter().map(queue_json).collect::<Value>());
     }
-    let mut rows =
-        table(&["TASK QUEUE", "MAX", "PER KEY", "NAMED KEYS", "RUNNING", "WAITING", "KEYS AT LIMIT", "STATE"]);
-    for LimitedQueue { task_queue, limit, status } in queues {
+    let mut rows = table(&[title, "MAX", "PER KEY", "NAMED KEYS", "RUNNING", "WAITING", "KEYS AT LIMIT", "STATE"]);
+    for queue @ LimitedQueue { limit, status, .. } in queues {
         let limit = limit.clone().unwrap_or_default();
         let count = |of: fn(&LimitStatus) -> u64| status.as_ref().map_or("?".to_owned(), |it| of(it).to_string());
         rows.add_row([
-            task_queue.escape_debug().to_string(),
+            name_text(subject(queue).2),
             max_text(limit.queue_max),
             max_text(limit.key_default_max),
             limit.key_max.len().to_string(),
@@ -90,9 +92,22 @@ pub(super) fn print_list(output: Output, queues: &[LimitedQueue]) {
     print_line(&rows);
 }
 
-fn limit_fields(task_queue: &str, limit: &ConcurrencyLimit) -> Vec<(&'static str, String)> {
+/// Returns what is limited: its JSON field, its label and its name.
+fn subject(queue: &LimitedQueue) -> (&'static str, &'static str, &str) {
+    match &queue.workflow_type {
+        Some(name) => ("workflow_type", "Workflow type", name),
+        None => ("task_queue", "Task queue", &queue.task_queue),
+    }
+}
+
+fn name_text(name: &str) -> String {
+    if name.is_empty() { "(all types)".to_owned() } else { name.escape_debug().to_string() }
+}
+
+fn limit_fields(queue: &LimitedQueue, limit: &ConcurrencyLimit) -> Vec<(&'static str, String)> {
+    let (_, label, name) = subject(queue);
     vec![
-        ("Task queue", task_queue.to_owned()),
+        (label, name_text(name)),
         ("Max", max_text(limit.queue_max)),
         ("Per key", max_text(limit.key_default_max)),
         ("Updated", updated(limit)),
@@ -108,9 +123,9 @@ fn print_fields(fields: Vec<(&str, String)>) {
 }
 
 fn state_text(status: Option<&LimitStatus>) -> String {
-    let Some(status) = status else { return "unknown: the queue's broker did not respond".to_owned() };
+    let Some(status) = status else { return "unknown: the broker did not respond".to_owned() };
     let state = match status.throttle() {
-        Throttle::Counting => "stopped until running attempts are counted",
+        Throttle::Counting => "stopped until all that is running is counted",
         Throttle::Queue => "at its limit",
         Throttle::None | Throttle::Key => "has free permits",
     };
@@ -139,7 +154,8 @@ fn queue_json(queue: &LimitedQueue) -> Value {
             "keys": status.keys.iter().map(key).collect::<Value>(),
         })
     });
-    json!({ "task_queue": queue.task_queue, "limit": queue.limit.as_ref().map(limit_json), "status": status })
+    let (field, _, name) = subject(queue);
+    json!({ field: name, "limit": queue.limit.as_ref().map(limit_json), "status": status })
 }
 
 fn limit_json(limit: &ConcurrencyLimit) -> Value {

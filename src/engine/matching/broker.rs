@@ -12,6 +12,7 @@
 //! queues, such as creating or evicting one, takes `&mut self`. A queue is locked before its limiter, and nothing is
 //! locked while one of the other locks is held.
 
+mod admission;
 mod capacity;
 mod describe;
 mod digest;
@@ -35,7 +36,7 @@ use bristlecone_base::rate_limit::RateLimiter;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister, QueueKey, Throttle, Ticket};
+use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister, QueueKey, TaskKind, Throttle, Ticket};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueueConfig};
 use bristlecone_storage::runtime::UnixNanos;
@@ -324,7 +325,10 @@ impl Brokers {
         if self.closed || (limiter.is_none() && self.limiters.is_limited(key)) {
             return Vec::new();
         }
-        let (matches, pause) = queue.matches(key, limiter.as_deref_mut(), now);
+        let (matches, pause) = match key.kind() {
+            TaskKind::Admission => (queue.admit(key, limiter.as_deref_mut(), now), None),
+            _ => queue.matches(key, limiter.as_deref_mut(), now),
+        };
         for matched in &matches {
             *self.unsettled.lock().entry(matched.poll.node_id).or_default() += 1;
         }
@@ -615,8 +619,8 @@ impl Queue {
         }
     }
 
-    /// Removes and returns a version's most urgent task whose fairness key is within its rate and concurrency limits.
-    fn next(&mut self, version: &str, limiter: Option<&Limiter>, now: Instant) -> Next<TaskOrder, Offered> {
+    /// Removes and returns a version's most urgent task whose fairness key has room, and is within its rate limit.
+    fn next(&mut self, version: &str, has_room: impl Fn(&str) -> bool, now: Instant) -> Next<TaskOrder, Offered> {
         let Some(pool) = self.pools.get_mut(version) else { return Next::Empty };
         let config = self.config.clone().unwrap_or_default();
         let per_key = rate_of(config.fairness_keys_rate_limit_default.as_ref());
@@ -626,7 +630,6 @@ impl Queue {
             _ => 1.0,
         };
         let rates = &mut self.key_rates;
-        let has_room = |key: &str| limiter.is_none_or(|limiter| limiter.has_room_for(key));
         let next = pool.tasks.next(has_room, weight, |key, offered| {
             let per_second = per_key? * weight(key, offered);
             let rate = rates.entry(key.to_owned()).or_insert_with(|| RateLimiter::new(per_second, now));
@@ -664,7 +667,7 @@ impl Queue {
             }
             let next = match self.rate.as_mut().and_then(|rate| rate.delay(now)) {
                 Some(pause) => Next::Throttled(pause),
-                None => self.next(&version, limiter.as_deref(), now),
+                None => self.next(&version, |key| limiter.as_deref().is_none_or(|it| it.has_room_for(key)), now),
             };
             if let Next::Throttled(pause) = &next {
                 self.limited = Some(now);

@@ -1,4 +1,4 @@
-//! Enforces the concurrency limit of one task queue at its broker.
+//! Enforces the concurrency limit of one task queue, or the workflow limits of one namespace, at its broker.
 //!
 //! # Contract
 //! The truth is in the shards: one permit row per running attempt. A broker's *limiter* is an upper bound on those
@@ -26,12 +26,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_machine::admission;
 use bristlecone_proto::node::{CountPermits, KeyStatus, PermitReport, QueueKey, TaskKind, Throttle, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Ballot, ConcurrencyLimit, LimitOwner};
 use bristlecone_storage::planted;
 use tokio::time::Instant;
 
+use super::holders::Holders;
 use crate::metadata::slots;
 
 /// Most running attempts on a limited queue, whatever its limits. It bounds the size of limiters and reports.
@@ -45,7 +47,7 @@ const TAKEOVER_PAUSE: Duration = Duration::from_secs(1);
 /// Size of a count or a ticket, with a fairness key of maximum length.
 pub(super) const COUNT_BYTES: usize = 160;
 
-/// Identifies an activity task queue that has or had a concurrency limit.
+/// Identifies an activity task queue, or an admission queue, that has or had a concurrency limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LimitedQueue {
     /// The id of the queue's namespace.
@@ -94,6 +96,8 @@ struct Used {
     total: u32,
     /// No entry is 0.
     by_key: BTreeMap<String, u32>,
+    /// Set for an admission queue, whose keys are classes.
+    holders: Option<Holders>,
 }
 
 impl LimitedQueue {
@@ -109,7 +113,8 @@ impl LimitedQueue {
 
     /// Returns the key that matching uses for the queue.
     pub fn key(&self) -> QueueKey {
-        QueueKey { namespace_id: self.namespace_id.clone(), name: self.name.clone(), kind: TaskKind::Activity.into() }
+        let kind = if self.name == admission::QUEUE { TaskKind::Admission } else { TaskKind::Activity };
+        QueueKey { namespace_id: self.namespace_id.clone(), name: self.name.clone(), kind: kind.into() }
     }
 }
 
@@ -122,7 +127,8 @@ impl Limiter {
     /// Creates a limiter that asks the shards `groups` for their counts from `ask_at` on. `ballot` must be unused.
     pub fn new(limit: Arc<ConcurrencyLimit>, ballot: Ballot, groups: &[u64], ask_at: Instant) -> Self {
         let shards = groups.iter().map(|id| (*id, Shard::uncounted(ask_at))).collect();
-        let (tickets, used) = (BTreeMap::new(), Used::default());
+        let holders = (!limit.workflow_types.is_empty()).then(Holders::default);
+        let (tickets, used) = (BTreeMap::new(), Used { holders, ..Used::default() });
         Self {
             limit,
             ballot,
@@ -162,16 +168,28 @@ impl Limiter {
         self.used.total
     }
 
+    /// Returns whether the counts cover all shards. Until then, nothing may start.
+    pub fn is_covered(&self) -> bool {
+        self.is_covered || planted!(SilentShardUncounted)
+    }
+
+    /// Returns the runs that hold the permits of an admission queue.
+    pub(super) fn holders(&self) -> &Holders {
+        self.used.holders.as_ref().unwrap_or(Holders::none())
+    }
+
     /// Returns the estimated memory use in bytes.
     pub fn bytes(&self) -> usize {
         let reported: usize = self.shards.values().map(|shard| shard.running.len()).sum();
-        let counts = reported + self.used.by_key.len() + self.tickets.len();
+        // A class is also counted by key and rank, for its type and for all types.
+        let copies = if self.used.holders.is_some() { 5 } else { 1 };
+        let counts = reported + copies * self.used.by_key.len() + self.tickets.len();
         size_of::<Self>() + self.shards.len() * size_of::<(u64, Shard)>() + counts * COUNT_BYTES
     }
 
     /// Returns why no task of the queue may start.
     pub fn queue_throttle(&self) -> Throttle {
-        if !(self.is_covered || planted!(SilentShardUncounted)) {
+        if !self.is_covered() {
             Throttle::Counting
         } else if self.used.total >= self.limit.queue_max.unwrap_or(RUNNING_MAX) {
             Throttle::Queue
@@ -287,7 +305,7 @@ impl Limiter {
     }
 
     fn max_of(&self, key: &str) -> Option<u32> {
-        self.limit.key_max.get(key).copied().or(self.limit.key_default_max)
+        admission::key_max(&self.limit, key)
     }
 
     /// Drops what a full report replaces: the shard's extent and counts, and its tickets below `floor`.
@@ -367,6 +385,9 @@ impl Used {
     /// Replaces one addend of the sums, `old`, with `new`.
     fn replace(&mut self, key: &str, old: u32, new: u32) {
         self.total = self.total.saturating_sub(old).saturating_add(new);
+        if let Some(holders) = &mut self.holders {
+            holders.replace(key, old, new);
+        }
         match self.of(key).saturating_sub(old).saturating_add(new) {
             0 => self.by_key.remove(key),
             sum => self.by_key.insert(key.to_owned(), sum),

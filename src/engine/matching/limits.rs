@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bristlecone_base::prometheus::{Namespace, SampledGauges};
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{DescribeLimits, LimitStatus, LimitStatuses, PermitReport, Throttle, notice};
+use bristlecone_proto::node::{
+    DescribeLimits, LimitStatus, LimitStatuses, PermitReport, QueueKey, TaskKind, Throttle, notice,
+};
 use bristlecone_proto::record::Ballot;
 use bristlecone_storage::runtime::next_tick;
 use tokio::sync::watch;
@@ -48,12 +50,16 @@ impl Queues {
     /// Describes limited queues that this node brokers.
     pub fn describe_limits(&self, request: &DescribeLimits) -> LimitStatuses {
         let (now, wall) = (Instant::now(), self.inner.clock.wall());
-        let describe = |queue| {
+        let describe = |queue: &QueueKey| {
             let brokers = self.inner.brokers.read();
-            let status = brokers.describe_limit(queue, &request.fairness_keys, request.keys_max as usize, now, wall);
-            LimitStatus { broker: self.inner.me, ..status }
+            if queue.kind() == TaskKind::Admission {
+                let types = request.workflow_types.iter();
+                return types.map(|name| brokers.describe_workflow_limit(queue, name, request)).collect();
+            }
+            vec![brokers.describe_limit(queue, &request.fairness_keys, request.keys_max as usize, now, wall)]
         };
-        LimitStatuses { statuses: request.queues.iter().map(describe).collect() }
+        let statuses = request.queues.iter().flat_map(describe);
+        LimitStatuses { statuses: statuses.map(|status| LimitStatus { broker: self.inner.me, ..status }).collect() }
     }
 
     pub(super) fn handle_permit_report(&self, report: PermitReport) {
@@ -100,7 +106,10 @@ impl Queues {
 
     /// Sets the gauges of this node's limiters.
     fn publish_limits(&self, view: &MetaView, gauges: &mut SampledGauges) {
-        let queues = self.inner.brokers.read().limited_queues();
+        let mut queues = self.inner.brokers.read().limited_queues();
+        for queue in queues.extract_if(.., |queue| queue.kind() == TaskKind::Admission) {
+            self.add_workflow_gauges(view, queue, gauges);
+        }
         let request = DescribeLimits { queues, ..DescribeLimits::default() };
         for (queue, status) in request.queues.iter().zip(self.describe_limits(&request).statuses) {
             let Some(namespace) = view.namespace_by_id(&queue.namespace_id) else { continue };
@@ -108,6 +117,25 @@ impl Queues {
             add_gauges(gauges, &namespace.metrics, &queue.name, &status, max.unwrap_or(0));
         }
         gauges.publish();
+    }
+
+    fn add_workflow_gauges(&self, view: &MetaView, queue: QueueKey, gauges: &mut SampledGauges) {
+        let limits = view.concurrency_limits().of_queue(&queue);
+        let Some((limits, namespace)) = limits.zip(view.namespace_by_id(&queue.namespace_id)) else { return };
+        let workflow_types = limits.workflow_types.keys().cloned().collect();
+        let request = DescribeLimits { queues: vec![queue], workflow_types, ..DescribeLimits::default() };
+        for ((name, limit), status) in limits.workflow_types.iter().zip(self.describe_limits(&request).statuses) {
+            let label = [("workflow_type", if name.is_empty() { "__all__" } else { name.as_str() })];
+            for (gauge, value) in [
+                ("workflow_limit_max", limit.queue_max.unwrap_or(0).into()),
+                ("workflow_limit_running", status.running),
+                ("workflow_limit_waiting", status.waiting),
+                ("workflow_limit_keys_reached", status.keys_at_limit),
+                ("workflow_limit_counting", (status.throttle() == Throttle::Counting).into()),
+            ] {
+                gauges.add(&namespace.metrics, gauge, [&[], &label], value as f64);
+            }
+        }
     }
 }
 

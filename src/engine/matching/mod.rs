@@ -16,6 +16,7 @@ mod broker;
 mod claims;
 mod fair;
 mod give_back;
+mod holders;
 mod limiter;
 mod limits;
 mod local_shards;
@@ -46,6 +47,7 @@ use tokio::time::Instant;
 pub use self::metrics::QueueSeries;
 pub use broker::{STICKY_IDLE_TIMEOUT, TaskIdentity};
 pub use give_back::Undo;
+pub use holders::counted_as;
 #[cfg(test)]
 pub(crate) use limiter::Limiter;
 pub use limiter::{LimitedQueue, RUNNING_MAX, rank};

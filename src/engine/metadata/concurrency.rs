@@ -1,8 +1,11 @@
 //! The concurrency limits of task queues, as stored in the metadata. `matching::limiter` describes their enforcement.
 
+mod workflows;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bristlecone_machine::admission;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ChangeConcurrencyLimit, QueueKey, TaskKind};
@@ -35,12 +38,18 @@ impl ConcurrencyLimits {
         self.namespaces.get(namespace_id)?.get(queue)
     }
 
-    /// Returns the limit that applies to a queue. Only activity queues have one.
+    /// Returns the limit that applies to a queue. Only activity queues and admission queues have one.
     pub fn of_queue(&self, queue: &QueueKey) -> Option<&Arc<ConcurrencyLimit>> {
-        self.get(&queue.namespace_id, &queue.name).filter(|_| queue.kind() == TaskKind::Activity)
+        let kind = if queue.name == admission::QUEUE { TaskKind::Admission } else { TaskKind::Activity };
+        self.get(&queue.namespace_id, &queue.name).filter(|_| queue.kind() == kind)
     }
 
-    /// Returns the limits of a namespace, ordered by task queue name.
+    /// Returns the record with a namespace's limits on running workflows.
+    pub fn of_workflows(&self, namespace_id: &str) -> Option<&ConcurrencyLimit> {
+        self.get(namespace_id, admission::QUEUE).map(|limits| &**limits)
+    }
+
+    /// Returns the limits of a namespace, ordered by task queue name. Its workflow limits have the empty name.
     pub fn of_namespace(
         &self,
         namespace_id: &str,
@@ -81,6 +90,9 @@ pub(super) fn change(
     let queue = change.queue.clone().unwrap_or_default();
     if view.namespace_by_id(&queue.namespace_id).is_none_or(|namespace| namespace.is_deleted()) {
         return Err(reply::not_found("Namespace not found."));
+    }
+    if queue.kind() == TaskKind::Admission {
+        return workflows::change(view, rows, &queue.namespace_id, change, now);
     }
     let known = view.concurrency_limits().get(&queue.namespace_id, &queue.name).map(|known| (**known).clone());
     let mut limit = changed(known.clone().unwrap_or_default(), change);

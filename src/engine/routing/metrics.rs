@@ -43,7 +43,7 @@ impl Request {
         Self::begin(namespace_id, Service::Matching, || match kind {
             TaskKind::Activity => ("PollActivityTaskQueue", "MatchingClientPollActivityTaskQueue"),
             TaskKind::Nexus => ("PollNexusTaskQueue", "MatchingClientPollNexusTaskQueue"),
-            TaskKind::Workflow | TaskKind::Query | TaskKind::Unspecified => {
+            TaskKind::Workflow | TaskKind::Query | TaskKind::Admission | TaskKind::Unspecified => {
                 ("PollWorkflowTaskQueue", "MatchingClientPollWorkflowTaskQueue")
             }
         })

@@ -146,6 +146,7 @@ entity_requests! {
     // Maintenance
     Quarantine(entity::Quarantine);
     Release(entity::Release);
+    CountWorkflow(entity::CountWorkflow) -> HasPermit(bool);
     Fence(entity::Fence) -> {
         Option<entity::SlotRange>:
         Kind::Fenced(slots) => Some(slots),

@@ -11,11 +11,11 @@ use std::ops::ControlFlow;
 
 use bristlecone_machine::entity::calls::CallKind;
 use bristlecone_machine::entity::load::Loader;
-use bristlecone_machine::entity::row::{TaskKey, TaskKind};
+use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::{Entity, Row, Usage};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Send};
-use bristlecone_proto::{node, record};
+use bristlecone_proto::record;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{Attribute, EntityRow, Id, IndexValue, Key, RunRow, Slot, UsageRow};
 use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read, keys};
@@ -200,7 +200,7 @@ impl ErasurePlan {
                 && self.run_ids.contains(&run.to_string())
             {
                 self.rows.delete(raw);
-                let kind = if kind == node::TaskKind::Activity as u8 { TaskKind::Activity } else { TaskKind::Workflow };
+                let kind = rows::row_task_kind(kind.into());
                 let (queue, version, run_id) = (queue.into_owned(), version.into_owned(), run.to_string());
                 self.tasks.push(TaskKey {
                     kind,

@@ -17,6 +17,7 @@ use bristlecone_base::proto_json;
 use bristlecone_machine::context::{Namespace, NamespaceLookup};
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::node::{QueueKey, TaskKind};
+use bristlecone_proto::record::ConcurrencyLimit;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
 use bristlecone_raft::Group;
@@ -99,6 +100,10 @@ impl NamespaceLookup for Lookup<'_> {
             limits.any(|limit| limit.rate_limit.is_some())
         });
         has_rate_limit || self.view.concurrency_limits().get(namespace_id, task_queue).is_some()
+    }
+
+    fn workflow_limits(&self, namespace_id: &str) -> Option<&ConcurrencyLimit> {
+        self.view.concurrency_limits().of_workflows(namespace_id)
     }
 
     fn note_missing(&self) {

@@ -16,7 +16,9 @@ use std::time::Duration;
 use bristlecone_base::memory::{Budget, Charge, Exhausted, Priority, weigh};
 use bristlecone_machine as machine;
 use bristlecone_machine::input::{Lane, Properties};
-use bristlecone_proto::entity::{EntityId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input, reply};
+use bristlecone_proto::entity::{
+    AdmitWorkflow, EntityId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input, reply,
+};
 use bristlecone_proto::node;
 use bristlecone_proto::node::{OfferedTask, QueueKey};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
@@ -231,6 +233,9 @@ impl Claim {
                 stamp: task.stamp,
                 poll,
             })
+        } else if self.queue.kind() == node::TaskKind::Admission {
+            let (run_id, scheduled_event_id) = (task.run_id.clone(), task.scheduled_event_id);
+            input::Kind::AdmitWorkflow(AdmitWorkflow { run_id, scheduled_event_id, stamp: task.stamp })
         } else {
             input::Kind::StartWorkflowTask(StartWorkflowTask {
                 run_id: task.run_id.clone(),

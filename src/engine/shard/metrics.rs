@@ -75,7 +75,9 @@ impl BatchMetrics {
                 {
                     self.sample(&series.transitions, head.transitions as f64);
                 }
-                Row::Task { key, task: Some(_) } => self.count(series.tasks_added(key.kind), 1),
+                Row::Task { key, task: Some(_) } if key.kind != TaskKind::Admission => {
+                    self.count(series.tasks_added(key.kind), 1)
+                }
                 Row::History { run_id, first_event_id, events } => {
                     runs::record(self, transition, run_id, *first_event_id, events);
                 }
@@ -122,7 +124,7 @@ impl BatchMetrics {
     /// Adds the time for which a task waited on `queue` until this step started it.
     fn task_started(&mut self, namespace: &Namespace, kind: TaskKind, queue: &str, waited: [UnixNanos; 2]) {
         let (operation, task_type) = match kind {
-            TaskKind::Workflow => ("RecordWorkflowTaskStarted", "Workflow"),
+            TaskKind::Workflow | TaskKind::Admission => ("RecordWorkflowTaskStarted", "Workflow"),
             TaskKind::Activity => ("RecordActivityTaskStarted", "Activity"),
         };
         let [operation, service] = history(operation);
@@ -157,7 +159,7 @@ impl Transition<'_> {
 impl StepSeries {
     fn tasks_added(&self, kind: TaskKind) -> &Counter {
         match kind {
-            TaskKind::Workflow => &self.workflow_tasks_added,
+            TaskKind::Workflow | TaskKind::Admission => &self.workflow_tasks_added,
             TaskKind::Activity => &self.activity_tasks_added,
         }
     }

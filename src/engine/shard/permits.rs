@@ -1,4 +1,5 @@
 //! Counts the shard's running attempts on task queues that have a concurrency limit, and reports them to brokers.
+//! Running workflows count as the attempts of their namespace's admission queue.
 //!
 //! # Contract
 //! This is the shard's half of the protocol in `matching::limiter`. For each limited queue, the shard stores an
@@ -25,7 +26,7 @@ use prost::Message;
 
 use super::EntityKey;
 use crate::loader::report_undecodable;
-use crate::matching::{LimitedQueue, rank};
+use crate::matching::{LimitedQueue, counted_as, rank};
 use crate::metadata::concurrency::ConcurrencyLimits;
 
 /// Size of a running attempt without its strings: its tree entry, its entity's key, and the count of its fairness key.
@@ -254,12 +255,13 @@ impl Permits {
     fn count(&mut self, entity: &EntityKey, permit: &Permit, change: i32) {
         let id = LimitedQueue::new(entity.namespace_id(), &permit.task_queue);
         let queue = self.queues.entry(id.clone()).or_default();
-        let count = queue.running.remove(&permit.fairness_key).unwrap_or(0).saturating_add_signed(change);
+        let key = counted_as(permit);
+        let count = queue.running.remove(&key).unwrap_or(0).saturating_add_signed(change);
         if count > 0 {
-            queue.running.insert(permit.fairness_key.clone(), count);
+            queue.running.insert(key.clone(), count);
         }
         if let Some(stream) = &mut queue.stream {
-            stream.keys.insert(permit.fairness_key.clone());
+            stream.keys.insert(key);
             self.changed.insert(id);
         } else if queue.owner.is_none() && queue.running.is_empty() {
             self.queues.remove(&id);

@@ -235,6 +235,16 @@ pub fn task_kind(kind: TaskKind) -> node::TaskKind {
     match kind {
         TaskKind::Workflow => node::TaskKind::Workflow,
         TaskKind::Activity => node::TaskKind::Activity,
+        TaskKind::Admission => node::TaskKind::Admission,
+    }
+}
+
+/// Converts the wire and storage form of a kind of task that has rows.
+pub fn row_task_kind(kind: i32) -> TaskKind {
+    match node::TaskKind::try_from(kind) {
+        Ok(node::TaskKind::Activity) => TaskKind::Activity,
+        Ok(node::TaskKind::Admission) => TaskKind::Admission,
+        _ => TaskKind::Workflow,
     }
 }
 

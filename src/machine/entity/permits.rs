@@ -1,14 +1,15 @@
-//! Derives permit rows, which count the running attempts of task queues that have a concurrency limit.
+//! Derives permit rows, which count the running attempts and workflows that have a concurrency limit.
 //!
 //! # Contract
-//! An attempt has a row from its start until it ends or its run closes. No operation frees a permit explicitly, so none
-//! can forget to, or do it twice.
+//! An attempt has a row from its start until it ends or its run closes. A workflow has one from its
+//! admission until it closes. No operation frees a permit explicitly, so none can forget to, or do it twice.
 
 use alloc::vec::Vec;
 
 use bristlecone_proto::record;
 
 use crate::activity::is_started;
+use crate::admission;
 use crate::entity::Run;
 use crate::entity::row::Row;
 
@@ -17,6 +18,10 @@ pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
     // Closing a run does not modify its started activities.
     if let Some(before) = before.filter(|_| !now.is_running()) {
         return free_all(before, rows);
+    }
+    let own = admission::permit(now);
+    if before.and_then(admission::permit) != own {
+        rows.push(of_run(now, own));
     }
     for (id, activity_before, activity) in now.activities.changes() {
         let held = before.zip(activity_before).and_then(|(run, activity)| of_activity(run, activity));
@@ -29,9 +34,15 @@ pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
 
 /// Appends the deletions of all of the run's permit rows.
 pub(crate) fn free_all(run: &Run, rows: &mut Vec<Row>) {
+    rows.extend(admission::permit(run).map(|_| of_run(run, None)));
     for (id, _) in run.activities.iter().filter(|(_, activity)| of_activity(run, activity).is_some()) {
         rows.push(Row::Permit { run_id: run.id.clone(), scheduled_event_id: *id, permit: None });
     }
+}
+
+/// Returns the change that writes or deletes the run's own permit.
+pub(crate) fn of_run(run: &Run, permit: Option<record::Permit>) -> Row {
+    Row::Permit { run_id: run.id.clone(), scheduled_event_id: 0, permit }
 }
 
 /// Returns the permit that the activity's current attempt holds.

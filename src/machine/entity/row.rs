@@ -172,11 +172,11 @@ pub enum Row {
         /// The new value.
         task: Option<record::Task>,
     },
-    /// A running attempt that counts towards a concurrency limit.
+    /// A running attempt or workflow that counts towards a concurrency limit.
     Permit {
-        /// The run that owns the activity.
+        /// The run that owns the row.
         run_id: String,
-        /// The event that scheduled the activity.
+        /// The event that scheduled the activity, or 0 for the run's own permit.
         scheduled_event_id: i64,
         /// The new value.
         permit: Option<record::Permit>,
@@ -260,4 +260,6 @@ pub enum TaskKind {
     Workflow,
     /// An activity task.
     Activity,
+    /// The workflow task of a run that waits for a workflow limit.
+    Admission,
 }

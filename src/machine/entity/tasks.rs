@@ -7,6 +7,7 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Priority;
 use prost_types::Timestamp;
 
+use crate::admission;
 use crate::context::Limits;
 use crate::entity::row::{Row, TaskKey, TaskKind};
 use crate::entity::{Entity, Run};
@@ -25,7 +26,11 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
         return None;
     }
     let task = run.head.workflow_task.as_ref().filter(|task| task.started_event_id == 0)?;
-    Some(of_task(workflow_id, run, task))
+    let (mut key, task) = of_task(workflow_id, run, task);
+    if let Some(lane) = admission::lane(run) {
+        (key.kind, key.queue, key.version) = (TaskKind::Admission, admission::QUEUE.into(), lane);
+    }
+    Some((key, task))
 }
 
 /// Returns all backlog rows that should exist for the entity's current state.
@@ -86,10 +91,10 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
     (key, value)
 }
 
-/// Returns the activity's backlog row, if an attempt is ready for dispatch and not blocked by a workflow pause or
-/// a version transition.
+/// Returns the activity's backlog row, if an attempt is ready for dispatch and not blocked by a workflow pause, a
+/// version transition or a workflow limit.
 pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) -> Option<Offer> {
-    if !activity.offered || run.holds_back(activity) || run.is_changing_version() {
+    if !activity.offered || run.holds_back(activity) || run.is_changing_version() || run.awaits_admission() {
         return None;
     }
     let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());

@@ -28,7 +28,7 @@ pub fn waits(entity: &Entity) -> Waits {
 }
 
 fn has_active_task(run: &Run) -> bool {
-    run.has_started_task() || (run.pending_task().is_some() && !run.is_paused())
+    run.has_started_task() || (run.pending_task().is_some() && !run.is_paused() && !run.awaits_admission())
 }
 
 fn next_nexus_call(run: &Run) -> Option<UnixNanos> {
@@ -36,6 +36,6 @@ fn next_nexus_call(run: &Run) -> Option<UnixNanos> {
 }
 
 fn attempts(run: &Run) -> usize {
-    let pending = run.activities.iter().map(|(_, pending)| pending);
+    let pending = run.activities.iter().map(|(_, pending)| pending).filter(|_| !run.awaits_admission());
     pending.filter(|pending| activity::is_started(pending) || (pending.offered && !run.holds_back(pending))).count()
 }

@@ -116,7 +116,8 @@ fn create(
         inherit::apply(inherited.clone(), &mut new.attributes);
     }
     draft.create_run(new);
-    draft.run_mut(&run_id).head.awaits_parent = true;
+    let head = &mut draft.run_mut(&run_id).head;
+    (head.awaits_parent, head.depth) = (true, input.depth);
     let response = ChildStarted { run_id: run_id.clone(), first_run_id: run_id };
     draft.finish(reply::of(ReplyKind::ChildStarted(response)))
 }

@@ -32,7 +32,7 @@ use crate::entity::Run;
 
 pub(crate) use builds::deployment_name;
 pub(crate) use deferred::Deferred;
-pub(crate) use fields::{is_nil, merge};
+pub(crate) use fields::{is_nil, merge, set_attribute};
 
 /// Placeholder for the id of an event that is still buffered.
 pub const BUFFERED_EVENT_ID: i64 = -123;

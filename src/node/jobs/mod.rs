@@ -2,3 +2,4 @@
 
 pub mod namespace_deletion;
 pub mod outbound;
+pub mod workflow_limits;

@@ -73,6 +73,7 @@ tagged! {
         /// The outcome that due completion callbacks deliver (`CallbackResult`).
         0x27 => CallbackResult { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, number: i64 },
         /// A running activity attempt that counts towards a concurrency limit (`Permit`), by scheduled event id.
+        /// The permit of a running workflow has the id 0.
         0x28 => Permit { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, event: i64 },
         /// A run's visibility record (`Visibility`).
         0x30 => Visibility { namespace: Id<'a>, run: Id<'a> },
@@ -116,7 +117,7 @@ tagged! {
         0x6B => Deployment { namespace: Id<'a>, name: Text<'a> },
         /// A version of a worker deployment (`DeploymentVersion`).
         0x6C => DeploymentVersion { namespace: Id<'a>, name: Text<'a>, build: Text<'a> },
-        /// The concurrency limit of an activity task queue (`ConcurrencyLimit`).
+        /// The concurrency limit of an activity task queue, or without a name the workflow limits (`ConcurrencyLimit`).
         0x6D => ConcurrencyLimit { namespace: Id<'a>, queue: Text<'a> },
         /// The namespaces that may call a Nexus endpoint (`EndpointCallers`). Without this row, all may.
         0x6E => EndpointCallers { endpoint: Id<'a> },

@@ -95,7 +95,7 @@ pub async fn status(world: &World, node: &Arc<SimNode>) -> anyhow::Result<LimitS
 }
 
 /// Repeats `attempt` on one node after another until it succeeds, and reports a violation if it never does.
-async fn retry(world: &World, attempt: impl AsyncFn(&Arc<SimNode>) -> anyhow::Result<()>) {
+pub async fn retry(world: &World, attempt: impl AsyncFn(&Arc<SimNode>) -> anyhow::Result<()>) {
     let end = Instant::now() + TIMEOUT;
     for node in world.nodes().iter().cycle() {
         match attempt(node).await {
@@ -106,9 +106,13 @@ async fn retry(world: &World, attempt: impl AsyncFn(&Arc<SimNode>) -> anyhow::Re
     }
 }
 
-/// Counts the running attempts in the shards whose committed state is certain. Any other replica may still show an
-/// attempt that has ended.
 fn running(world: &World) -> u64 {
+    of_certain_shards(world, running_on).into_iter().sum()
+}
+
+/// Calls `read`, with the namespace's id, for the shards whose committed state is certain. Any other replica may still
+/// show an attempt or a run that has ended.
+pub fn of_certain_shards<T>(world: &World, read: fn(&SimNode, &GroupStatus, &str) -> Option<T>) -> Vec<T> {
     let mut replicas: BTreeMap<u64, Vec<(Arc<SimNode>, GroupStatus)>> = BTreeMap::new();
     let mut namespace_id = String::new();
     for node in world.nodes() {
@@ -129,7 +133,7 @@ fn running(world: &World) -> u64 {
             leader.role == "leader" && leader.applied_index == leader.last_index && 2 * followers > leader.voters.len()
         })
     });
-    current.filter_map(|(node, status)| running_on(node, status, &namespace_id)).sum()
+    current.filter_map(|(node, status)| read(node, status, &namespace_id)).collect()
 }
 
 /// Returns `None` if the disk has failed.

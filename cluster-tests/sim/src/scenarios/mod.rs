@@ -37,6 +37,7 @@ mod splits;
 mod time_skipping;
 mod upgrade;
 mod versions;
+mod workflow_limits;
 mod zones;
 
 use std::sync::Arc;
@@ -85,6 +86,9 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("clock-jump", Some(Bug::WallClock)),
     ("limit-across-failovers", Some(Bug::PermitsForgotten)),
     ("limit-across-failovers", Some(Bug::SilentShardUncounted)),
+    ("workflow-limit", Some(Bug::EarlierRunsUncounted)),
+    ("workflow-limit", Some(Bug::ParentsKeepPermits)),
+    ("workflow-limit-under-faults", None),
     ("time-skipping", Some(Bug::SkipMovesShardTime)),
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
@@ -204,6 +208,8 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "remote-broker" => remote_broker::costs_no_round_trip(&TestCluster::with_full_caches(seed, 1).await?).await,
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
             "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,
+            "workflow-limit" => workflow_limits::across_changes(&TestCluster::with_full_caches(seed, 3).await?).await,
+            "workflow-limit-under-faults" => workflow_limits::under_faults(seed).await,
             "time-skipping" => time_skipping::beside_a_bystander(&TestCluster::new(seed, 1).await?).await,
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
             "version-rollout" => versions::rollout(&TestCluster::new(seed, 2).await?).await,

@@ -24,7 +24,7 @@ use crate::world::World;
 use crate::{backups, nemesis, script};
 
 /// Clocks are left alone, so that the time of a point can be compared with the times of requests.
-const FAULTS: [Fault; 8] = [
+pub(super) const FAULTS: [Fault; 8] = [
     Fault::PowerCut,
     Fault::Kill,
     Fault::CutOff,

@@ -17,6 +17,7 @@ start([
   { path: `${NS}/activities/:activityId/:runId?/:tab?`, page: 'activity.js', section: 'activities' },
   { path: `${NS}/task-queues`, page: 'task-queues.js', section: 'task-queues' },
   { path: `${NS}/task-queues/:taskQueue`, page: 'task-queue.js', section: 'task-queues' },
+  { path: `${NS}/workflow-limits`, page: 'workflow-limits.js', section: 'workflow-limits' },
   { path: `${NS}/schedules`, page: 'schedules.js', section: 'schedules' },
   { path: `${NS}/schedules/:scheduleId`, page: 'schedule.js', section: 'schedules' },
   { path: `${NS}/worker-deployments`, page: 'deployments.js', section: 'worker-deployments' },

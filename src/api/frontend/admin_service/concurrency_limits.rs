@@ -1,4 +1,4 @@
-//! The RPCs that change and show the concurrency limits of task queues.
+//! The RPCs that change and show the concurrency limits of task queues, and the limits on running workflows.
 //!
 //! # Contract
 //! A change succeeds only after every shard has been fenced. No attempt starts under the previous limits after that.
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bristlecone_engine::matching::{self, RUNNING_MAX};
 use bristlecone_engine::metadata::concurrency::KEY_LIMITS_MAX;
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
-use bristlecone_machine::{Limits, reply};
+use bristlecone_machine::{Limits, admission, reply};
 use bristlecone_proto::admin::{
     DescribeConcurrencyLimitRequest, DescribeConcurrencyLimitResponse, LimitedQueue, ListConcurrencyLimitsRequest,
     ListConcurrencyLimitsResponse, SetConcurrencyLimitRequest, SetConcurrencyLimitResponse,
@@ -36,7 +36,15 @@ pub(crate) async fn set_concurrency_limit(
     caller: Option<Arc<Claims>>,
     deadline: Instant,
 ) -> Result<SetConcurrencyLimitResponse> {
-    let SetConcurrencyLimitRequest { namespace, task_queue, queue_max, key_default_max, key_max, reason } = request;
+    let SetConcurrencyLimitRequest {
+        namespace,
+        task_queue,
+        queue_max,
+        key_default_max,
+        key_max,
+        reason,
+        workflow_type,
+    } = request;
     check_keys(key_max.keys())?;
     match queue_max.into_iter().chain(key_default_max).chain(key_max.values().copied()).max() {
         None => return Err(reply::invalid_argument("set a limit for the queue, for every key, or for a named key")),
@@ -44,8 +52,9 @@ pub(crate) async fn set_concurrency_limit(
         Some(_) => return Err(reply::invalid_argument(format!("a concurrency limit must be at most {RUNNING_MAX}"))),
     }
     let set = ConcurrencyLimit { queue_max, key_default_max, key_max, ..signed(caller.as_deref(), reason)? };
-    let queue = queue_key(admin, &namespace, task_queue, caller.as_deref()).await?;
-    let change = ChangeConcurrencyLimit { set: Some(set), ..ChangeConcurrencyLimit::default() };
+    let queue = queue_key(admin, &namespace, task_queue, workflow_type.as_deref(), caller.as_deref()).await?;
+    let workflow_type = workflow_type.unwrap_or_default();
+    let change = ChangeConcurrencyLimit { set: Some(set), workflow_type, ..ChangeConcurrencyLimit::default() };
     Ok(SetConcurrencyLimitResponse { limit: commit(admin, queue, change, deadline).await? })
 }
 
@@ -60,14 +69,16 @@ pub(crate) async fn unset_concurrency_limit(
         return Err(reply::invalid_argument("select either all limits, or the limits to remove"));
     }
     let change = ChangeConcurrencyLimit {
-        queue: None,
         set: Some(signed(caller.as_deref(), request.reason)?),
         unset_queue_max: request.queue_max,
         unset_key_default_max: request.key_default_max,
         unset_keys: request.keys,
         unset_all: request.all,
+        workflow_type: request.workflow_type.clone().unwrap_or_default(),
+        ..ChangeConcurrencyLimit::default()
     };
-    let queue = queue_key(admin, &request.namespace, request.task_queue, caller.as_deref()).await?;
+    let workflow_type = request.workflow_type.as_deref();
+    let queue = queue_key(admin, &request.namespace, request.task_queue, workflow_type, caller.as_deref()).await?;
     Ok(UnsetConcurrencyLimitResponse { limit: commit(admin, queue, change, deadline).await? })
 }
 
@@ -76,11 +87,17 @@ pub(crate) async fn describe_concurrency_limit(
     request: DescribeConcurrencyLimitRequest,
     caller: Option<Arc<Claims>>,
 ) -> Result<DescribeConcurrencyLimitResponse> {
-    let DescribeConcurrencyLimitRequest { namespace, task_queue, fairness_keys } = request;
+    let DescribeConcurrencyLimitRequest { namespace, task_queue, fairness_keys, workflow_type } = request;
     check_keys(fairness_keys.iter())?;
-    let queue = queue_key(admin, &namespace, task_queue, caller.as_deref()).await?;
+    let queue = queue_key(admin, &namespace, task_queue, workflow_type.as_deref(), caller.as_deref()).await?;
     let keys_max = if fairness_keys.is_empty() { KEYS_DESCRIBED } else { 0 };
-    let described = describe(admin, DescribeLimits { queues: vec![queue], fairness_keys, keys_max }).await;
+    let workflow_types = Vec::from_iter(workflow_type);
+    let request = DescribeLimits { queues: vec![queue], fairness_keys, keys_max, workflow_types };
+    let described = if request.workflow_types.is_empty() {
+        describe(admin, request).await
+    } else {
+        describe_workflows(admin, request).await
+    };
     Ok(DescribeConcurrencyLimitResponse { queue: described.into_iter().next() })
 }
 
@@ -91,9 +108,17 @@ pub(crate) async fn list_concurrency_limits(
 ) -> Result<ListConcurrencyLimitsResponse> {
     let id = namespace_id(admin, &request.namespace, caller.as_deref()).await?;
     let view = admin.meta.view();
-    let limits = view.concurrency_limits().of_namespace(&id);
+    let limits = view.concurrency_limits().of_namespace(&id).filter(|(name, _)| *name != admission::QUEUE);
     let queues = limits.map(|(name, _)| matching::LimitedQueue::new(&id, name).key()).collect();
-    Ok(ListConcurrencyLimitsResponse { queues: describe(admin, DescribeLimits { queues, ..Default::default() }).await })
+    let limits = view.concurrency_limits().of_workflows(&id);
+    let of_workflows = DescribeLimits {
+        queues: vec![matching::LimitedQueue::new(&id, admission::QUEUE).key()],
+        workflow_types: limits.iter().flat_map(|limits| limits.workflow_types.keys().cloned()).collect(),
+        ..DescribeLimits::default()
+    };
+    let of_queues = DescribeLimits { queues, ..DescribeLimits::default() };
+    let (queues, workflows) = tokio::join!(describe(admin, of_queues), describe_workflows(admin, of_workflows));
+    Ok(ListConcurrencyLimitsResponse { queues, workflows })
 }
 
 async fn commit(
@@ -103,13 +128,17 @@ async fn commit(
     deadline: Instant,
 ) -> Result<Option<ConcurrencyLimit>> {
     let namespace_id = queue.namespace_id.clone();
+    let workflow_type = (queue.name == admission::QUEUE).then(|| change.workflow_type.clone());
     let change = meta_call::Kind::ChangeConcurrencyLimit(ChangeConcurrencyLimit { queue: Some(queue), ..change });
     let limit = admin.meta.call(change, deadline).await?.concurrency_limit;
     admin.namespace_data.fence_shards(&namespace_id, deadline).await.map_err(|mut rejection| {
         rejection.message = format!("the change is saved but may not be in force yet: {}", rejection.message);
         rejection
     })?;
-    Ok(limit)
+    Ok(match workflow_type {
+        Some(name) => limit.and_then(|mut limits| limits.workflow_types.remove(&name)),
+        None => limit,
+    })
 }
 
 /// Describes those of the requested queues that have a limit.
@@ -122,11 +151,45 @@ async fn describe(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueu
         limit: limits.of_queue(&queue).map(|limit| (**limit).clone()),
         status: statuses.remove(&queue.name),
         task_queue: queue.name,
+        workflow_type: None,
     });
     described.collect()
 }
 
-async fn queue_key(admin: &Admin, namespace: &str, name: String, caller: Option<&Claims>) -> Result<QueueKey> {
+/// Describes those of the requested workflow types that have a limit. The request has one admission queue.
+async fn describe_workflows(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueue> {
+    let view = admin.meta.view();
+    let limits = request.queues.first().and_then(|queue| view.concurrency_limits().of_queue(queue));
+    let Some(limits) = limits.map(|limits| &limits.workflow_types) else { return Vec::new() };
+    request.workflow_types.retain(|name| limits.contains_key(name));
+    let names = request.workflow_types.clone();
+    let deadline = Instant::now() + 2 * STATUS_TIMEOUT;
+    let mut statuses = admin.dispatcher.describe_workflow_limits(request, deadline).await.into_iter();
+    let described = names.into_iter().map(|name| LimitedQueue {
+        limit: limits.get(&name).cloned(),
+        status: statuses.next(),
+        task_queue: String::new(),
+        workflow_type: Some(name),
+    });
+    described.collect()
+}
+
+/// Returns the key of the task queue `name`, or of the namespace's admission queue if there is a workflow type.
+async fn queue_key(
+    admin: &Admin,
+    namespace: &str,
+    name: String,
+    workflow_type: Option<&str>,
+    caller: Option<&Claims>,
+) -> Result<QueueKey> {
+    if let Some(workflow_type) = workflow_type {
+        let max = Limits::default().id_bytes_max;
+        if !name.is_empty() || workflow_type.len() > max {
+            let text = format!("name either a task queue, or a workflow type of at most {max} bytes");
+            return Err(reply::invalid_argument(text));
+        }
+        return Ok(matching::LimitedQueue::new(&namespace_id(admin, namespace, caller).await?, admission::QUEUE).key());
+    }
     let name = check::task_queue(Some(&TaskQueue { name, ..TaskQueue::default() }), &Limits::default())?.name;
     if name == INTERNAL_TASK_QUEUE {
         return Err(reply::invalid_argument(format!("the internal task queue {name} cannot have a concurrency limit")));

@@ -5,6 +5,7 @@ use super::{Metric, counter, gauge, histogram};
 
 const QUEUE: &[&str] = &["namespace", "operation", "service_name", "task_type", "taskqueue"];
 const LIMIT: &[&str] = &["namespace", "task_queue"];
+const WORKFLOWS: &[&str] = &["namespace", "workflow_type"];
 
 pub(super) const METRICS: &[Metric] = &[
     gauge("approximate_backlog_count", "Tasks that wait for a worker. Sum over all nodes.").by(QUEUE),
@@ -41,6 +42,11 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("concurrency_limit_uncounted_shards", "Shards whose counts the broker is waiting for.").by(LIMIT),
     counter("concurrency_limit_recounts", "Recounts after a failover, a lost message or a refused claim."),
     counter("concurrency_limit_claims_refused", "Starts that a shard refused because the broker was out of date."),
+    gauge("workflow_limit_max", "The limit on running workflows, or 0 if only keys are limited.").by(WORKFLOWS),
+    gauge("workflow_limit_running", "Runs that count towards a workflow limit.").by(WORKFLOWS),
+    gauge("workflow_limit_waiting", "Runs that wait for a workflow limit.").by(WORKFLOWS),
+    gauge("workflow_limit_keys_reached", "Fairness keys that are at their workflow limit.").by(WORKFLOWS),
+    gauge("workflow_limit_counting", "1 while no run is admitted because runs are being counted.").by(WORKFLOWS),
     counter("worker_deployment_polls_rejected", "Polls that could not register their task queue.")
         .by(&["reason"])
         .zeroed(&[&["limit", "unavailable"]]),

@@ -12,7 +12,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use bristlecone_proto::node::QueueKey;
+use bristlecone_proto::node::{QueueKey, TaskKind};
 use metrics::counter;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -89,7 +89,8 @@ impl Brokers {
     /// Returns the queue for modification, creating it if needed. Returns `None` if there is no capacity for it.
     pub(super) fn queue(&mut self, key: &QueueKey, now: Instant) -> Option<&mut Queue> {
         if !self.queues.contains_key(key) {
-            if !self.has_capacity(&key.namespace_id) {
+            // No poll would make room for an admission queue.
+            if !self.has_capacity(&key.namespace_id) && key.kind() != TaskKind::Admission {
                 return None;
             }
             let mut queue = Queue::new(now);
@@ -151,6 +152,7 @@ impl Brokers {
             // This is less than what an eviction leaves.
             && share.bytes() > share.limit() / 3 * 2
             && !self.queues.contains_key(key)
+            && key.kind() != TaskKind::Admission
     }
 
     /// Removes a queue for lack of memory.

@@ -16,14 +16,25 @@ impl TaskDispatcher {
             by_broker.entry(self.queues.broker_of(&queue)).or_default().push(queue);
         }
         let calls = by_broker.into_iter().map(|(broker, queues)| {
-            let request =
-                DescribeLimits { queues, fairness_keys: request.fairness_keys.clone(), keys_max: request.keys_max };
+            let request = DescribeLimits {
+                queues,
+                fairness_keys: request.fairness_keys.clone(),
+                keys_max: request.keys_max,
+                workflow_types: Vec::new(),
+            };
             async move {
                 let names: Vec<String> = request.queues.iter().map(|queue| queue.name.clone()).collect();
                 names.into_iter().zip(self.ask_for_limits(broker, request, deadline).await)
             }
         });
         join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the state of the workflow limits that `request` names in its only queue, or nothing if the broker does
+    /// not respond.
+    pub async fn describe_workflow_limits(&self, request: DescribeLimits, deadline: Instant) -> Vec<LimitStatus> {
+        let Some(broker) = request.queues.first().map(|queue| self.queues.broker_of(queue)) else { return Vec::new() };
+        self.ask_for_limits(broker, request, deadline).await
     }
 
     async fn ask_for_limits(&self, broker: u64, request: DescribeLimits, deadline: Instant) -> Vec<LimitStatus> {

@@ -14,7 +14,9 @@ use crate::shard::permits::{Permits, owner_key};
 impl Actor {
     /// Returns whether concurrency limits allow a claim to proceed. If its ticket is valid, adds a permit to `input`.
     pub(super) fn admit_claim(&mut self, key: &EntityKey, claim: &Claim, input: &mut Input) -> bool {
-        let Some(input::Kind::StartActivity(start)) = &mut input.kind else { return true };
+        if !matches!(input.kind, Some(input::Kind::StartActivity(_) | input::Kind::AdmitWorkflow(_))) {
+            return true;
+        }
         let limit = self.ctx.meta.borrow().concurrency_limits().of_queue(&claim.queue).cloned();
         let is_valid = match (&limit, &claim.ticket) {
             (None, None) => return true,
@@ -22,8 +24,15 @@ impl Actor {
             // Either the claim is a repetition, or the broker's metadata differs from this node's.
             (Some(_), None) | (None, Some(_)) => false,
         };
-        start.permit = is_valid
-            .then(|| Permit { task_queue: claim.queue.name.clone(), fairness_key: claim.task.fairness_key.clone() });
+        let Some(input::Kind::StartActivity(start)) = &mut input.kind else {
+            metrics::counter!("concurrency_limit_claims_refused").increment((!is_valid).into());
+            return is_valid;
+        };
+        start.permit = is_valid.then(|| Permit {
+            task_queue: claim.queue.name.clone(),
+            fairness_key: claim.task.fairness_key.clone(),
+            ..Permit::default()
+        });
         if is_valid {
             return true;
         }
@@ -40,9 +49,8 @@ impl Actor {
     /// Uses up the ticket of an admitted claim. Call this only after its step, because a claim that waits for a barrier
     /// is admitted a second time, and the broker must count the ticket until then.
     pub(super) fn redeem_ticket(&mut self, claim: &Claim, input: &Input) {
-        if let (Some(ticket), Some(input::Kind::StartActivity(start))) = (&claim.ticket, &input.kind)
-            && start.permit.is_some()
-        {
+        let is_void = matches!(&input.kind, Some(input::Kind::StartActivity(start)) if start.permit.is_none());
+        if let Some(ticket) = claim.ticket.as_ref().filter(|_| !is_void) {
             self.permits.redeem(LimitedQueue::of(&claim.queue), ticket);
         }
     }

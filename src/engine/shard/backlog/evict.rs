@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bristlecone_base::memory::victims;
-use bristlecone_proto::node::QueueKey;
+use bristlecone_proto::node::{QueueKey, TaskKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::level::{Level, NARROWING};
@@ -193,9 +193,7 @@ impl Backlog {
         // Rows that are being read have to be offered first, or a polled queue might never make progress.
         let Some(queue) = self.queues.get_mut(key).filter(|queue| !queue.is_reading()) else { return false };
         queue.weight = None;
-        // Never evict the internal task queue. The server's own workers poll it only after an offer, so no poll would
-        // trigger its reload.
-        if queue.is_worth_narrowing() || key.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE {
+        if queue.is_worth_narrowing() || is_never_evicted(key) {
             queue.levels.values_mut().for_each(|level| level.narrow());
             return true;
         }
@@ -225,6 +223,12 @@ impl Queue {
     fn is_worth_narrowing(&self) -> bool {
         self.levels.values().any(|level| level.is_worth_narrowing())
     }
+}
+
+/// Returns whether no poll would trigger the queue's reload. The server's own workers poll their queue only after an
+/// offer, and nobody polls an admission queue.
+pub(super) fn is_never_evicted(key: &QueueKey) -> bool {
+    key.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE || key.kind() == TaskKind::Admission
 }
 
 /// Returns the size of a queue without its levels. The key counts twice, because a round holds a copy.

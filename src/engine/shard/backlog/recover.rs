@@ -24,6 +24,7 @@ use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Error, Read};
 use bytes::Bytes;
 
+use super::evict::is_never_evicted;
 use super::level::added_bytes;
 use super::read::decode;
 use super::{Backlog, LevelKey, REOFFER_QUEUES, TaskPosition, locate};
@@ -122,7 +123,7 @@ impl Backlog {
     fn add_found(&mut self, (key, level): (QueueKey, LevelKey), tasks: Vec<(TaskPosition, Task)>) {
         // A reload finds the rows of an evicted level.
         let is_evicted = self.queues.get(&key).is_none_or(|queue| queue.is_partial)
-            && key.name != bristlecone_machine::validate::INTERNAL_TASK_QUEUE
+            && !is_never_evicted(&key)
             && self.evicted.levels(&key).any(|evicted| *evicted == level);
         if is_evicted || tasks.is_empty() {
             return;

@@ -140,7 +140,7 @@ impl Cluster {
             }
             Message::Claim(group, key, ticket) if self.shards[group].permits(&self.queue, &self.limit, &ticket) => {
                 self.starts += 1;
-                let permit = Permit { task_queue: "q".into(), fairness_key: key.into() };
+                let permit = Permit { task_queue: "q".into(), fairness_key: key.into(), ..Permit::default() };
                 self.shards[group].on_row(&entity(), "r", self.starts, Some(permit));
                 self.shards[group].redeem(self.queue.clone(), &ticket);
             }
@@ -248,7 +248,12 @@ fn no_ticket_is_issued_until_both_halves_of_a_split_are_counted() {
 fn a_permit_that_is_freed_during_the_read_is_not_counted() {
     let (mut permits, mut read) = (Permits::unread(), Permits::default());
     for event in [5, 6] {
-        read.on_row(&entity(), "r", event, Some(Permit { task_queue: "q".into(), fairness_key: "a".into() }));
+        read.on_row(
+            &entity(),
+            "r",
+            event,
+            Some(Permit { task_queue: "q".into(), fairness_key: "a".into(), ..Permit::default() }),
+        );
     }
     permits.on_row(&entity(), "r", 5, None);
     assert!(permits.postpone_if_unread(vec![CountPermits::default()]).is_empty());
@@ -259,7 +264,8 @@ fn a_permit_that_is_freed_during_the_read_is_not_counted() {
 #[test]
 fn freeing_a_permit_twice_frees_no_other() {
     let mut permits = Permits::default();
-    let (permit, other) = (Permit { task_queue: "q".into(), fairness_key: "a".into() }, EntityKey::new("n", "x"));
+    let (permit, other) =
+        (Permit { task_queue: "q".into(), fairness_key: "a".into(), ..Permit::default() }, EntityKey::new("n", "x"));
     permits.on_row(&entity(), "r", 5, Some(permit.clone()));
     permits.on_row(&other, "s", 5, Some(permit));
     assert_eq!(permits.deletions(&entity()), [Row::Permit { run_id: "r".into(), scheduled_event_id: 5, permit: None }]);

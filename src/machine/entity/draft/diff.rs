@@ -202,8 +202,9 @@ impl Draft<'_> {
         let workflow_id = &self.entity.id.encoded_id;
         let task = |run: &Run| tasks::of_workflow(workflow_id, run);
         tasks::change(before.and_then(task), task(now), rows);
+        let holds = |run: &Run| (run.is_changing_version(), run.awaits_admission());
         if let Some(before) = before
-            && (before.key_version(), before.is_changing_version()) != (now.key_version(), now.is_changing_version())
+            && (before.key_version(), holds(before)) != (now.key_version(), holds(now))
         {
             return rerouted_activity_rows(workflow_id, before, now, rows);
         }

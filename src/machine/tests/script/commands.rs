@@ -47,6 +47,10 @@
 //! - `rule slow type=Work`, `no-rule slow`: add and remove a workflow rule. See `rules.rs`.
 //! - `bad-binary sum reason=broken`: marks a worker binary as bad.
 //!
+//! # Workflow limits
+//! - `workflow-limit [type=Type] [key=acme] [unset]`: limits a type or all types, for one fairness key or for all.
+//! - `admit`: claims the run's task in the admission queue. `count run=r1`: applies the limits to an earlier run.
+//!
 //! # Deployment versions
 //! See `versions.rs`.
 //!
@@ -75,9 +79,9 @@ use std::collections::BTreeMap;
 use bristlecone_machine::context::QueueLevels;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_proto::entity::{
-    ActivityStarted, Archived, DropReceipt, Input, Origin, OutboxReply, PersistTaskStart, Poll, PurgeEntity, PurgeRun,
-    StartActivity, StartWorkflowTask, StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted,
-    WorkflowTaskToken, input, reply,
+    ActivityStarted, AdmitWorkflow, Archived, CountWorkflow, DropReceipt, Input, Origin, OutboxReply, PersistTaskStart,
+    Poll, PurgeEntity, PurgeRun, StartActivity, StartWorkflowTask, StickyUnavailable, UndoActivityStart,
+    UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, Principal, WorkflowExecution};
@@ -121,6 +125,14 @@ impl Commands {
             }
             "current" | "ramp" | "not-polled" | "versions" | "feature-level" => self.versions(line),
             "limit" => self.limit(line),
+            "workflow-limit" => {
+                let (limits, name) = (&mut self.shell.lookup.workflow_limits.workflow_types, line.or("type", ""));
+                let key_max: BTreeMap<_, _> = line.value("key").map(|key| (key.to_owned(), 1)).into_iter().collect();
+                let queue_max = key_max.is_empty().then_some(1);
+                limits.insert(name.clone(), record::ConcurrencyLimit { queue_max, key_max, ..Default::default() });
+                limits.retain(|known, _| *known != name || !line.has("unset"));
+                "set\n".into()
+            }
             "namespace" => {
                 let namespace = &mut self.shell.namespace;
                 namespace.retention = line.nanos("retention").unwrap_or(0);
@@ -202,6 +214,13 @@ impl Commands {
             "callback-attempted" => self.callback_attempted(line),
             "purge-entity" => input::Kind::PurgeEntity(PurgeEntity {}),
             "take" => self.take(line),
+            "admit" => {
+                let tasks = self.shell.offered(&entity_of(line));
+                let (key, task) = tasks.iter().find(|(key, _)| key.kind == TaskKind::Admission).expect("a waiting run");
+                let (run_id, scheduled_event_id) = (key.run_id.clone(), key.scheduled_event_id);
+                input::Kind::AdmitWorkflow(AdmitWorkflow { run_id, scheduled_event_id, stamp: task.stamp })
+            }
+            "count" => input::Kind::CountWorkflow(CountWorkflow { run_id: self.names.id(&line.or("run", "")) }),
             "undo" => {
                 let token = self.tasks.get(line.arg()).expect("a poll of that name").clone();
                 input::Kind::UndoWorkflowTaskStart(UndoWorkflowTaskStart {
@@ -295,8 +314,11 @@ impl Commands {
         let poll = Some(self.poll(line));
         let (key, task) = self.offered(line, TaskKind::Activity);
         input::Kind::StartActivity(StartActivity {
-            permit: (key.queue == "limited")
-                .then(|| record::Permit { task_queue: key.queue.clone(), fairness_key: task.fairness_key.clone() }),
+            permit: (key.queue == "limited").then(|| record::Permit {
+                task_queue: key.queue.clone(),
+                fairness_key: task.fairness_key.clone(),
+                ..Default::default()
+            }),
             run_id: key.run_id,
             scheduled_event_id: key.scheduled_event_id,
             attempt: task.attempt,

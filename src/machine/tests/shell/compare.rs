@@ -56,7 +56,8 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
     assert!(batches.iter().flatten().is_sorted_by(|a, b| a.task_id < b.task_id), "task ids of {}", run.id);
     let buffered: Vec<HistoryEvent> = run.buffered.iter().map(|(_, event)| event.clone()).collect();
     let replayed = rebuild(&run.id, batches, &buffered, limits).expect("history begins with a first event");
-    assert_eq!(replayable_head(run), replayable_head(&replayed), "head of {}", run.id);
+    let is_limited = run.head.admission.is_some();
+    assert_eq!(replayable_head(run, is_limited), replayable_head(&replayed, is_limited), "head of {}", run.id);
     assert_eq!(replayable_fields(run), replayable_fields(&replayed), "fields");
     // A reset offers pending activities again, which changes their first scheduled time.
     let was_reset = run.head.reset_start_time.is_some();
@@ -88,7 +89,7 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
 }
 
 /// Returns the run's head without the fields that history does not record.
-fn replayable_head(run: &Run) -> record::Head {
+fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
     let mut head = record::Head {
         namespace_id: String::new(),
         priority_levels: 0,
@@ -111,6 +112,8 @@ fn replayable_head(run: &Run) -> record::Head {
         next_workflow_task_attempt: 0,
         close_attempted: false,
         awaits_parent: false,
+        admission: None,
+        depth: 0,
         state_bytes: 0,
         reset_run_id: String::new(),
         reset_start_time: None,
@@ -126,6 +129,8 @@ fn replayable_head(run: &Run) -> record::Head {
     head.request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionOptionsUpdated as i32);
     // The events of a retried workflow task are written only when it completes.
     head.workflow_task = head.workflow_task.filter(|task| task.attempt == 1).map(|task| record::WorkflowTask {
+        // An admission moves it.
+        scheduled_time: task.scheduled_time.filter(|_| !is_limited),
         original_scheduled_time: None,
         queue: None,
         schedule_to_start_timeout: None,
@@ -140,6 +145,7 @@ fn replayable_fields(run: &Run) -> record::Fields {
     if let Some(attributes) = &mut fields.search_attributes {
         attributes.indexed_fields.remove("TemporalReportedProblems");
         attributes.indexed_fields.remove("TemporalPauseInfo");
+        attributes.indexed_fields.remove(bristlecone_machine::admission::WAITS_ATTRIBUTE);
     }
     fields.search_attributes = fields.search_attributes.filter(|attributes| !attributes.indexed_fields.is_empty());
     fields

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::versioning::{Route, version_string};
 use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::record::ConcurrencyLimit;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 
 /// Has the namespaces `default` and `other`. A ramp above 50 % includes every workflow, and any other includes none.
@@ -15,6 +16,8 @@ pub struct Lookup {
     pub routes: BTreeMap<String, Route>,
     /// The pairs of a version and a queue that it does not have. A version has all other queues.
     pub missing_queues: BTreeSet<(String, String)>,
+    /// The workflow limits of all namespaces.
+    pub workflow_limits: ConcurrencyLimit,
     /// How often a step has required the metadata to be confirmed as current.
     pub confirmations: Cell<u32>,
 }
@@ -35,6 +38,10 @@ impl NamespaceLookup for Lookup {
 
     fn has_dispatch_limit(&self, _: &str, task_queue: &str) -> bool {
         task_queue == "limited"
+    }
+
+    fn workflow_limits(&self, _: &str) -> Option<&ConcurrencyLimit> {
+        Some(&self.workflow_limits)
     }
 
     fn note_missing(&self) {

@@ -223,6 +223,9 @@ fn row_lines(row: &Row) -> Vec<String> {
             let kind = match key.kind {
                 TaskKind::Workflow => "workflow",
                 TaskKind::Activity => "activity",
+                TaskKind::Admission => {
+                    return vec![format!("{}admission in lane {}", sign(task.is_some()), key.version)];
+                }
             };
             let attempt = task.as_ref().map(|task| format!(" attempt {}", task.attempt)).unwrap_or_default();
             let priority = if key.priority == 3 { String::new() } else { format!(" priority {}", key.priority) };
@@ -273,6 +276,12 @@ fn row_lines(row: &Row) -> Vec<String> {
             };
             vec![format!("visibility {} → {}", status(before), status(now))]
         }
+        Row::Permit { run_id, scheduled_event_id: 0, permit: Some(permit) } => {
+            let parent =
+                permit.parent_at_depth.map(|depth| format!(" as a parent at depth {depth}")).unwrap_or_default();
+            vec![format!("+permit {run_id} {:?} {:?}{parent}", permit.workflow_type, permit.fairness_key)]
+        }
+        Row::Permit { run_id, scheduled_event_id: 0, permit: None } => vec![format!("-permit {run_id}")],
         Row::Permit { scheduled_event_id, permit: Some(permit), .. } => {
             vec![format!("+permit {scheduled_event_id} {} {:?}", permit.task_queue, permit.fairness_key)]
         }

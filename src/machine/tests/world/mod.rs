@@ -392,7 +392,11 @@ impl World {
             attempt: task.attempt,
             stamp: task.stamp,
             poll: Some(self.poll(again, &key.queue, TaskQueueKind::Normal)),
-            permit: Some(record::Permit { task_queue: key.queue.clone(), fairness_key: task.fairness_key.clone() }),
+            permit: Some(record::Permit {
+                task_queue: key.queue.clone(),
+                fairness_key: task.fairness_key.clone(),
+                ..Default::default()
+            }),
         };
         let outcome = self.send(workflow_id, input::Kind::StartActivity(claim.clone()));
         if let Some(reply::Kind::ActivityStarted(started)) = outcome.reply.kind {

@@ -21,9 +21,9 @@ use crate::context::{Namespace, StepContext};
 use crate::entity::draft::{Draft, normal_queue};
 use crate::entity::{ids, tasks};
 use crate::schedule::cron;
-use crate::validate;
 use crate::workflow::routing::inherit;
 use crate::workflow::{new_run, options, time_skipping};
+use crate::{admission, validate};
 
 const CAUSE: Cause = Cause::BadStartChildExecutionAttributes;
 
@@ -76,6 +76,7 @@ pub(crate) fn send(
         request_id: ids::derived(draft.ctx(), run_id, initiated_event_id),
         priority: tasks::merge(run.head.priority.as_ref(), initiated.priority.as_ref()),
         inherited: inherit::for_child(draft, run, &initiated),
+        depth: admission::depth_of_children(draft, run),
         attributes: Some(initiated),
     };
     draft.send(run_id, target, input::Kind::StartChild(message.into()));

@@ -8,6 +8,7 @@ export const NAMESPACE_SECTIONS = [
   { id: 'activities', label: 'Activities', icon: 'activity', key: 'a' },
   { id: 'schedules', label: 'Schedules', icon: 'schedule', key: 's' },
   { id: 'task-queues', label: 'Task queues', icon: 'queue', key: 't' },
+  { id: 'workflow-limits', label: 'Workflow limits', icon: 'pause', key: 'l' },
   { id: 'worker-deployments', label: 'Deployments', icon: 'deployment', key: 'd' },
   { id: 'batch-operations', label: 'Batch operations', icon: 'batch', key: 'b' },
   { id: 'archival', label: 'Archive', icon: 'archive', key: 'r' },

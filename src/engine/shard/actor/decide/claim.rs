@@ -1,6 +1,6 @@
 //! Handles claims: starts a task that a broker matched with a poll, and prepares its delivery.
 
-use bristlecone_machine::entity::row::{TaskKey, TaskKind};
+use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::time::nanos;
 use bristlecone_machine::versioning;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
@@ -13,6 +13,7 @@ use crate::shard::actor::Actor;
 use crate::shard::delivery::Delivery;
 use crate::shard::mailbox::{Body, Claim, ReplyTo, ShardMessage};
 use crate::shard::pending::PostCommit;
+use crate::shard::rows::row_task_kind;
 use crate::shard::{CallError, EntityKey};
 
 impl Actor {
@@ -46,6 +47,7 @@ impl Actor {
                 (Outcome::Started, Some(self.take_workflow_task(key, &entity, &claim, started)))
             }
             Some(ReplyKind::ActivityStarted(started)) => (Outcome::Started, Some(Delivery::Activity(started))),
+            Some(ReplyKind::Done(_)) if claim.queue.kind() == node::TaskKind::Admission => (Outcome::Started, None),
             Some(ReplyKind::Rejected(rejection)) if versioning::is_misrouted(&rejection) => {
                 metrics::counter!("task_claims_misrouted").increment(1);
                 self.backlog.on_misrouted_claim(&entity.namespace_id, &claim.task_key());
@@ -105,9 +107,8 @@ impl Claim {
 
     /// Returns the key of the claimed task's row.
     pub fn task_key(&self) -> TaskKey {
-        let kind = if self.queue.kind() == node::TaskKind::Activity { TaskKind::Activity } else { TaskKind::Workflow };
         TaskKey {
-            kind,
+            kind: row_task_kind(self.queue.kind),
             queue: self.queue.name.clone(),
             version: self.task.key_version.clone(),
             priority: u8::try_from(self.task.priority).unwrap_or(u8::MAX),

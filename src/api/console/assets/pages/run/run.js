@@ -6,6 +6,7 @@ import { Code, isAbort, loadSession, rpc, serverNow, session } from '../../lib/a
 import { timeMs } from '../../lib/format.js';
 import { decodeLabels } from '../../lib/payloads.js';
 import { poll } from '../../lib/ui.js';
+import { waitsForLimit } from './admission.js';
 import { queueKey } from './dispatch.js';
 import { CLOSING, attributesOf } from './events.js';
 import { History, isFinal, quarantineOf } from './history.js';
@@ -30,6 +31,7 @@ export class Run {
   #error;
   #queues = {};
   #limits = {};
+  #workflowLimits = [];
   /** How far time skipping has moved the run's clock ahead, in milliseconds. */
   #skipped = 0;
 
@@ -107,6 +109,7 @@ export class Run {
       open: history?.isComplete ? [...history.spans.open] : undefined,
       queues: this.#queues,
       limits: this.#limits,
+      workflowLimits: this.#workflowLimits,
     });
   }
 
@@ -163,7 +166,14 @@ export class Run {
         type === 'activity' && ask('DescribeConcurrencyLimit', { taskQueue: queue, fairnessKeys }),
       ]);
     };
+    const inspectLimits = async ({ type, priority }) => {
+      const fairnessKeys = [priority?.fairnessKey ?? ''];
+      const describe = (workflowType) => ask('DescribeConcurrencyLimit', { workflowType, fairnessKeys });
+      const described = await Promise.all([type.name, ''].map(describe));
+      this.#workflowLimits = described.map((response) => response?.queue).filter(Boolean);
+    };
     await Promise.all([
+      waitsForLimit(this.#description) && inspectLimits(this.info),
       ...[...Map.groupBy(readyTasks(this.#description), queueKey)].slice(0, QUEUES_MAX).map(inspect),
       // The session tells whether the cluster is still held.
       session().held && loadSession({ signal: this.signal }).catch(() => undefined),

@@ -1,6 +1,7 @@
 // Says what a run is waiting for. Pure: it sees only the server's responses and the time.
 
 import { durationMs, enumName, formatDuration, timeMs } from '../../lib/format.js';
+import { explainAdmission, waitsForLimit } from './admission.js';
 import { explainDispatch } from './dispatch.js';
 import { failureText } from './events.js';
 import { at, name, say } from './phrase.js';
@@ -18,6 +19,7 @@ import { at, name, say } from './phrase.js';
  * @property {import('./spans.js').Span[]} [open] The open spans. Unset until the whole history has been read.
  * @property {Object<string, object>} [queues] Responses of `DescribeTaskQueue`, by `queueKey`.
  * @property {Object<string, object>} [limits] Responses of `DescribeConcurrencyLimit`, by `queueKey`.
+ * @property {object[]} [workflowLimits] The workflow limits that may apply to a waiting run, each a `LimitedQueue`.
  */
 
 /**
@@ -26,7 +28,7 @@ import { at, name, say } from './phrase.js';
  * @property {import('./phrase.js').Part[]} text One sentence.
  * @property {string} [remedy] Commands are in backticks.
  * @property {object} [failure]
- * @property {{queue: string} | {deployment: string} | {child: object} | {stack: true}} [link]
+ * @property {{queue: string} | {deployment: string} | {child: object} | {stack: true} | {limits: true}} [link]
  */
 
 /** The kinds of reason with their tones, most urgent first. */
@@ -39,6 +41,7 @@ export const TONES = {
   'busy-workers': 'warning',
   retry: 'warning',
   'activity-paused': 'warning',
+  'workflow-limit': 'warning',
   'concurrency-limit': 'warning',
   'rate-limit': 'warning',
   backlog: 'warning',
@@ -81,7 +84,7 @@ export function isOpen(description) {
  * @returns {import('./dispatch.js').Task[]}
  */
 export function readyTasks(description) {
-  if (!isOpen(description)) return [];
+  if (!isOpen(description) || waitsForLimit(description)) return [];
   const { workflowExecutionInfo: info, pendingWorkflowTask: task, pendingActivities = [] } = description;
   const tasks = pendingActivities.filter(isReady).map((activity) => activityTask(activity, info));
   return task && !task.startedTime ? [workflowTask(task, info), ...tasks] : tasks;
@@ -119,6 +122,7 @@ function openReasons(facts) {
     const text = say`The workflow is paused${byWhom(extended?.pauseInfo)}.`;
     return [{ kind: 'paused', text, remedy: 'To let it continue, run `temporal workflow unpause`.' }];
   }
+  if (waitsForLimit(description)) return [explainAdmission(facts)];
   const reasons = [
     ...startDelay(facts),
     ...pendingTask(facts),

@@ -1,0 +1,330 @@
+"""Limits on running workflows, as applications with an unmodified SDK experience them."""
+
+import asyncio
+import json
+import subprocess
+from datetime import timedelta
+
+import pytest
+from google.protobuf.duration_pb2 import Duration
+from temporalio import workflow
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.workflowservice import v1 as messages
+from temporalio.client import (
+    Client,
+    Schedule,
+    ScheduleActionStartWorkflow,
+    ScheduleOverlapPolicy,
+    ScheduleSpec,
+    WorkflowFailureError,
+)
+from temporalio.common import Priority, RetryPolicy
+from temporalio.exceptions import ApplicationError, CancelledError, TimeoutError
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+from conftest import NODES, PROGRAM, until
+
+QUEUE = "limited"
+
+
+class Gate:
+    """Runs until it is told to complete, to fail, or to continue as new."""
+
+    def __init__(self):
+        self.order = None
+
+    @workflow.signal
+    def end(self, order: str):
+        self.order = order
+
+    @workflow.update
+    def ping(self):
+        return "pong"
+
+    @workflow.query
+    def state(self):
+        return "begun"
+
+    async def wait(self):
+        await workflow.wait_condition(lambda: self.order)
+        if self.order == "fail":
+            raise ApplicationError("as ordered")
+        if self.order == "continue":
+            workflow.continue_as_new()
+
+
+@workflow.defn
+class Export(Gate):
+    @workflow.run
+    async def run(self):
+        await self.wait()
+
+
+@workflow.defn
+class Report(Gate):
+    @workflow.run
+    async def run(self):
+        await self.wait()
+
+
+@workflow.defn
+class Tree:
+    """Waits for a child of each type in `path`, one inside the other, with `width` children on each level."""
+
+    @workflow.run
+    async def run(self, path: list[str], width: int):
+        kinds = path[:1] * width
+        await asyncio.gather(*[workflow.execute_child_workflow(kind, args=[path[1:], width]) for kind in kinds])
+
+
+@workflow.defn
+class OtherTree(Tree):
+    @workflow.run
+    async def run(self, path: list[str], width: int):
+        await super().run(path, width)
+
+
+@workflow.defn
+class Exports:
+    @workflow.run
+    async def run(self, ids: list[str]):
+        await asyncio.gather(*[workflow.execute_child_workflow(Export.run, id=id) for id in ids])
+
+
+class Shop:
+    """A namespace of its own."""
+
+    def __init__(self, client):
+        self.client = client
+
+    async def limit(self, *arguments):
+        """Runs `workflow-limit` and returns its JSON output, or None if it fails or the broker is counting."""
+        command = [PROGRAM, "workflow-limit", *arguments, "-n", self.client.namespace, "--output=json"]
+        command.append(f"--address={NODES[0]}")
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=60)
+        return json.loads(done.stdout) if done.returncode == 0 else None
+
+    async def set(self, *arguments):
+        await until(lambda: self.limit("set", *arguments))
+        await until(lambda: self.limit("list"))
+
+    async def start(self, *ids, kind="Export", key=None, **options):
+        priority = Priority(fairness_key=key)
+        for id in ids:
+            await self.client.start_workflow(kind, id=id, task_queue=QUEUE, priority=priority, **options)
+
+    def __getitem__(self, id):
+        return self.client.get_workflow_handle(id)
+
+    async def end(self, id, order="complete"):
+        await self[id].signal("end", order)
+
+    async def are_waiting(self, ids):
+        """Returns whether exactly these workflows wait. The time that a schedule appends to an id is ignored."""
+        runs = self.client.list_workflows("WaitsForLimit = true")
+        return sorted([run.id.split("-")[0] async for run in runs]) == sorted(ids.split())
+
+    async def expect(self, running, waiting):
+        """Waits until exactly these workflows are open, and checks that a worker runs those that do not wait."""
+
+        async def is_reached():
+            runs = [run async for run in self.client.list_workflows("ExecutionStatus = 'Running'")]
+            waits = lambda run: "TemporalWaitsForLimit" in run.search_attributes
+            found = [sorted(run.id for run in runs if waits(run) == flag) for flag in (False, True)]
+            return found == [sorted(running.split()), sorted(waiting.split())]
+
+        await until(is_reached)
+        for id in running.split():
+            assert await self[id].query("state") == "begun"
+
+    async def has_had_a_task(self, id):
+        history = await self[id].fetch_history()
+        return any(event.HasField("workflow_task_started_event_attributes") for event in history.events)
+
+
+@pytest.fixture
+async def shop(client, name):
+    retention = Duration(seconds=86_400)
+    request = messages.RegisterNamespaceRequest(namespace=name, workflow_execution_retention_period=retention)
+    await client.workflow_service.register_namespace(request, retry=True)
+    client = await Client.connect(NODES[1], namespace=name)
+    kinds = [Export, Report, Tree, OtherTree, Exports]
+    async with Worker(client, task_queue=QUEUE, workflows=kinds, workflow_runner=UnsandboxedWorkflowRunner()):
+        yield Shop(client)
+
+
+async def failure_of(handle):
+    with pytest.raises(WorkflowFailureError) as error:
+        await handle.result()
+    return error.value.cause
+
+
+async def test_starts_wait_in_order_and_every_ending_frees_a_permit(shop):
+    await shop.set("--type=Export", "--max=1")
+    await shop.start(*"abcdefg", request_eager_start=True)
+    await shop.start("unlimited", kind="Report")
+    await shop.expect("a unlimited", "b c d e f g")
+    assert await shop.are_waiting("b c d e f g")
+    assert not await shop.has_had_a_task("b")
+
+    async def is_counted():
+        statuses = {it["workflow_type"]: it["status"] for it in await shop.limit("list") or []}
+        return {kind: (it["running"], it["waiting"]) for kind, it in statuses.items()} == {"Export": (1, 6)}
+
+    await until(is_counted)
+    delete = messages.DeleteWorkflowExecutionRequest(
+        namespace=shop.client.namespace, workflow_execution=WorkflowExecution(workflow_id="e")
+    )
+    endings = [
+        lambda: shop.end("a"),
+        lambda: shop.end("b", "fail"),
+        shop["c"].cancel,
+        shop["d"].terminate,
+        lambda: shop.client.workflow_service.delete_workflow_execution(delete),
+    ]
+    for number, end in enumerate(endings):
+        await end()
+        first, *rest = "bcdefg"[number:]
+        await shop.expect(f"{first} unlimited", " ".join(rest))
+    await until(lambda: shop.limit("unset", "--type=Export", "--all"))
+    await shop.expect("f g unlimited", "")
+
+
+async def test_a_waiting_run_keeps_its_messages_and_can_be_ended_at_once(shop):
+    await shop.set("--type=Export", "--max=0")
+    await shop.start("signaled", "asked", "canceled", "terminated")
+    await shop.start("patient", run_timeout=timedelta(seconds=1))
+    await shop.start("expired", execution_timeout=timedelta(seconds=2))
+    await shop.end("signaled")
+    answers = asyncio.gather(shop["asked"].execute_update("ping"), shop["asked"].query("state"))
+    await shop["canceled"].cancel()
+    await shop["terminated"].terminate()
+    assert isinstance(await failure_of(shop["canceled"]), CancelledError)
+    assert isinstance(await failure_of(shop["expired"]), TimeoutError)
+    await shop.expect("", "signaled asked patient")
+    assert not answers.done() and not await shop.has_had_a_task("canceled")
+
+    await shop.set("--type=Export", "--max=3")
+    await shop["signaled"].result()
+    assert await answers == ["pong", "begun"]
+    assert isinstance(await failure_of(shop["patient"]), TimeoutError)
+
+
+async def test_runs_that_began_earlier_are_counted_and_never_interrupted(shop):
+    await shop.start("a", "b", "c")
+    await shop.expect("a b c", "")
+    await until(lambda: shop.limit("set", "--type=Export", "--max=2"))
+    await shop.start("d", "e")
+    await until(lambda: shop.limit("list"))
+    await shop.end("a")
+    await shop.expect("b c", "d e")
+    await shop.end("b")
+    await shop.expect("c d", "e")
+    await shop.set("--type=Export", "--max=1")
+    await shop.end("c")
+    await shop.expect("d", "e")
+    await shop.set("--type=Export", "--max=2")
+    await shop.expect("d e", "")
+
+
+async def test_the_limits_of_a_type_and_of_a_key_both_apply_and_block_nobody_else(shop):
+    await shop.set("--all-types", "--per-key=1", "--key=big=2")
+    await shop.set("--type=Export", "--max=2")
+    await shop.start("a1", "a2", key="a")
+    await shop.start("b1", key="b")
+    await shop.start("c1", key="c")
+    await shop.expect("a1 b1", "a2 c1")
+    # A run that waits for its type holds no permit of its key.
+    await shop.start("c2", kind="Report", key="c")
+    await shop.start("big1", "big2", "big3", kind="Report", key="big")
+    await shop.expect("a1 b1 c2 big1 big2", "a2 c1 big3")
+    await shop.end("b1")
+    await shop.start("d1", key="d")
+    await shop.expect("a1 d1 c2 big1 big2", "a2 c1 big3")
+
+    async def is_described():
+        described = await shop.limit("describe", "--all-types", "--key=big", "--key=b")
+        keys = described and [(key["running"], key["throttled_by"]) for key in described["status"]["keys"]]
+        return keys == [(2, "key-limit"), (0, None)]
+
+    await until(is_described)
+
+
+async def test_parents_never_wait_for_the_permits_that_they_hold(shop):
+    await shop.set("--all-types", "--max=2")
+    await shop.set("--type=Tree", "--max=1")
+    await shop.set("--type=OtherTree", "--max=1")
+    # This run never ends, and leaves one permit for all others.
+    await shop.start("forever")
+    await shop.expect("forever", "")
+    await shop.start("deep", kind="Tree", args=[["Tree"] * 4, 1])
+    await shop.start("wide", kind="Tree", args=[["OtherTree", "Tree"], 2])
+    await shop.start("crossed", kind="OtherTree", args=[["Tree", "OtherTree"], 1])
+    await asyncio.gather(*[shop[id].result() for id in ("deep", "wide", "crossed")])
+
+
+async def test_children_wait_for_the_limit_of_their_type(shop):
+    await shop.set("--type=Export", "--max=1")
+    await shop.start("first")
+    await shop.expect("first", "")
+    await shop.start("parent", kind="Exports", args=[["x", "y"]])
+    await until(lambda: shop.are_waiting("x y"))
+    await shop.end("x")
+    await shop.end("y")
+    assert await shop.are_waiting("x y")
+    await shop.end("first")
+    await shop["parent"].result()
+
+
+async def test_continuing_and_resetting_keep_a_permit_but_a_retry_waits_again(shop):
+    await shop.set("--type=Export", "--max=1")
+    await shop.start("a", retry_policy=RetryPolicy(initial_interval=timedelta(milliseconds=100)))
+    await shop.start("b")
+    await shop.expect("a", "b")
+    first = (await shop["a"].describe()).run_id
+    await shop.end("a", "continue")
+
+    async def has_continued():
+        return (await shop["a"].describe()).run_id != first
+
+    await until(has_continued)
+    await shop.expect("a", "b")
+    reset = messages.ResetWorkflowExecutionRequest(
+        namespace=shop.client.namespace,
+        workflow_execution=WorkflowExecution(workflow_id="a"),
+        workflow_task_finish_event_id=4,
+        request_id="reset",
+    )
+    await shop.client.workflow_service.reset_workflow_execution(reset)
+    await shop.expect("a", "b")
+    await shop.end("a", "fail")
+    await shop.expect("b", "a")
+    await shop.end("b")
+    await shop.expect("a", "")
+    reset.workflow_execution.workflow_id = "b"
+    await shop.client.workflow_service.reset_workflow_execution(reset)
+    await shop.expect("a", "b")
+
+
+async def test_paused_delayed_and_scheduled_runs_take_no_permit_before_their_time(shop):
+    await shop.set("--type=Export", "--max=0")
+    await shop.start("delayed", start_delay=timedelta(hours=1))
+    await shop.start("cron", cron_schedule="0 0 1 1 *")
+    await shop.start("paused", "next")
+    target = dict(namespace=shop.client.namespace, workflow_id="paused")
+    await shop.client.workflow_service.pause_workflow_execution(messages.PauseWorkflowExecutionRequest(**target))
+    action = ScheduleActionStartWorkflow(Export.run, id="scheduled", task_queue=QUEUE)
+    schedule = await shop.client.create_schedule("daily", Schedule(action, ScheduleSpec()), trigger_immediately=True)
+
+    await until(lambda: shop.are_waiting("next scheduled"))
+    # The overlap policy sees a waiting run as open.
+    await schedule.trigger(overlap=ScheduleOverlapPolicy.SKIP)
+
+    async def has_skipped():
+        return (await schedule.describe()).info.num_actions_skipped_overlap == 1
+
+    await until(has_skipped)
+    await shop.set("--type=Export", "--max=1")
+    await until(lambda: shop.are_waiting("scheduled"))
+    await shop.client.workflow_service.unpause_workflow_execution(messages.UnpauseWorkflowExecutionRequest(**target))
+    await until(lambda: shop.are_waiting("paused scheduled"))

@@ -1,0 +1,54 @@
+//! `bristlecone workflow-limit`: changes and shows the limits on running workflows.
+
+use bristlecone_proto::admin::LimitedQueue;
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Subcommand};
+
+use super::Outcome;
+use super::task_queue::{self, DescribeArgs, Scope, SetArgs, Subject, UnsetArgs};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Set limits, and keep the type's other limits. Requires the namespace's admin role.
+    ///
+    /// Further starts are accepted, and wait in order. A limit of 0 lets no run begin. Runs that have begun are
+    /// counted, but never interrupted.
+    Set(SetArgs<TypeArgs>),
+    /// Remove limits. Requires the namespace's admin role.
+    Unset(UnsetArgs<TypeArgs>),
+    /// Show a type's limits, its running and waiting workflows, and the keys that are at their limit.
+    Describe(DescribeArgs<TypeArgs>),
+    /// List the workflow limits of a namespace.
+    List(Scope),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group(ArgGroup::new("types").required(true)))]
+pub(super) struct TypeArgs {
+    /// The workflow type.
+    #[arg(long = "type", value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), group = "types")]
+    workflow_type: Option<String>,
+    /// The workflows of all types together. These limits apply in addition to those of a type.
+    #[arg(long, group = "types")]
+    all_types: bool,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
+    super::serve::block_on(async {
+        match command {
+            Command::Set(args) => task_queue::set(args).await,
+            Command::Unset(args) => task_queue::unset(args).await,
+            Command::Describe(args) => task_queue::describe(args).await,
+            Command::List(scope) => task_queue::list(scope, true).await,
+        }
+    })
+}
+
+impl Subject for TypeArgs {
+    fn into_parts(self) -> (LimitedQueue, Scope) {
+        let workflow_type = if self.all_types { Some(String::new()) } else { self.workflow_type };
+        (LimitedQueue { workflow_type, ..LimitedQueue::default() }, self.scope)
+    }
+}

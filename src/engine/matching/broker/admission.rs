@@ -1,0 +1,122 @@
+//! Matches the runs in a namespace's admission queue with permits. No poll is involved.
+//!
+//! # Contract
+//! Each lane has a pool, within which priorities and fairness keys work as in a task queue. Among the lanes, the one
+//! with the most urgent run that may begin goes first. If the namespace has no limit any more, all runs are admitted.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bristlecone_machine::admission::{ALL_TYPES, Lane};
+use bristlecone_proto::entity::Poll;
+use bristlecone_proto::node::{DescribeLimits, KeyStatus, LimitStatus, QueueKey, Throttle};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{Brokers, Match, Offered, Queue};
+use crate::matching::RUNNING_MAX;
+use crate::matching::fair::Next;
+use crate::matching::holders::class_of_ticket;
+use crate::matching::limiter::Limiter;
+
+/// Most claims of one admission queue that are in flight.
+const CLAIMS_IN_FLIGHT_MAX: usize = 256;
+
+impl Queue {
+    /// Takes the runs that may begin out of an admission queue.
+    pub(super) fn admit(&mut self, key: &QueueKey, mut limiter: Option<&mut Limiter>, now: Instant) -> Vec<Match> {
+        let mut matches = Vec::new();
+        while self.claimed_tasks.len() < CLAIMS_IN_FLIGHT_MAX
+            && let Some(version) = self.next_lane(limiter.as_deref())
+        {
+            let lane = Lane::parse(&version);
+            let has_room = |key: &str| admits(limiter.as_deref(), lane, key);
+            let Next::Task(order, offered) = self.next(&version, has_room, now) else { break };
+            let Offered { node, group_id, task, claims } = offered;
+            if let Some(limiter) = limiter.as_deref().filter(|limiter| !limiter.trusts(group_id)) {
+                // The shard offers its runs again when it responds to the recount.
+                self.pool(&version, now).tasks.retain(|offered| limiter.trusts(offered.group_id));
+                continue;
+            }
+            let class = class_of_ticket(lane, &task.fairness_key);
+            self.claimed_tasks.insert(order, None);
+            matches.push(Match {
+                queue: key.clone(),
+                poll: Poll::default(),
+                task,
+                node,
+                group_id,
+                backlog_count: 0,
+                poller_delta: 0,
+                ticket: limiter.as_deref_mut().map(|limiter| limiter.issue(group_id, &class)),
+                claims,
+                since: now,
+                until: now,
+            });
+        }
+        matches
+    }
+
+    /// Returns the name of the pool with the most urgent run that may begin.
+    fn next_lane(&self, limiter: Option<&Limiter>) -> Option<String> {
+        let first = self.pools.iter().filter_map(|(version, pool)| {
+            let lane = Lane::parse(version);
+            if limiter.is_some_and(|it| !it.is_covered() || it.holders().is_full(it.limit(), lane)) {
+                return None;
+            }
+            let heads = pool.tasks.heads().filter(|(key, _)| admits(limiter, lane, key));
+            Some((heads.map(|(_, order)| order).min()?, version))
+        });
+        first.min().map(|(_, version)| version.clone())
+    }
+}
+
+impl Brokers {
+    /// Describes the workflow limit of one type, or of all types, with the fairness keys that `request` selects.
+    pub fn describe_workflow_limit(
+        &self,
+        key: &QueueKey,
+        workflow_type: &str,
+        request: &DescribeLimits,
+    ) -> LimitStatus {
+        let queue = self.queues.get(key).map(Mutex::lock);
+        let includes =
+            |version: &str| workflow_type == ALL_TYPES || Lane::parse(version).workflow_type == workflow_type;
+        // The reports are out of date if the broker holds no runs.
+        let levels = queue.iter().filter(|queue| queue.has_tasks()).flat_map(|queue| queue.reported());
+        let waiting = levels.filter(|((version, _), _)| includes(version)).map(|(_, level)| level.count).sum();
+        let mut status = LimitStatus { waiting, throttle: Throttle::Counting.into(), ..LimitStatus::default() };
+        let Some(limiter) = self.limiters.lock(key) else { return status };
+        let Some(limit) = limiter.limit().workflow_types.get(workflow_type) else { return status };
+        let holders = limiter.holders();
+        let running = holders.total(workflow_type, 0);
+        if limiter.is_covered() && !limit.is_counting {
+            let is_full = limit.queue_max.is_some_and(|max| running >= max) || limiter.used() >= RUNNING_MAX;
+            status.set_throttle(if is_full { Throttle::Queue } else { Throttle::None });
+        }
+        (status.running, status.uncounted_shards) = (running.into(), limiter.uncounted_shards());
+
+        let names = holders.keys(workflow_type).chain(limit.key_max.keys().map(String::as_str));
+        let mut waiting: BTreeMap<&str, u64> = names.map(|name| (name, 0)).collect();
+        let pools = queue.iter().flat_map(|queue| &queue.pools).filter(|(version, _)| includes(version));
+        for (name, runs) in pools.flat_map(|(_, pool)| pool.tasks.keys()) {
+            *waiting.entry(name).or_default() += runs as u64;
+        }
+        let describe = |name: &str| {
+            let own = holders.describe_key(workflow_type, limit, name);
+            let throttle = if own.throttle() == Throttle::Key { own.throttle } else { status.throttle };
+            KeyStatus { waiting: waiting.get(name).copied().unwrap_or(0), throttle, ..own }
+        };
+        let mut all: Vec<KeyStatus> = waiting.keys().map(|name| describe(name)).collect();
+        let keys_at_limit = all.iter().filter(|key| key.throttle() == Throttle::Key).count() as u64;
+        all.retain(|key| request.keys_max > 0 && !request.fairness_keys.contains(&key.fairness_key));
+        all.sort_by_key(|key| Reverse((key.throttle() == Throttle::Key, key.waiting, key.running)));
+        let named = request.fairness_keys.iter().map(|name| describe(name));
+        let keys = named.chain(all.into_iter().take(request.keys_max as usize)).collect();
+        LimitStatus { keys_at_limit, keys, ..status }
+    }
+}
+
+fn admits(limiter: Option<&Limiter>, lane: Lane<'_>, key: &str) -> bool {
+    limiter.is_none_or(|limiter| limiter.holders().admits(limiter.limit(), lane, key))
+}

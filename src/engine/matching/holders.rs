@@ -1,0 +1,150 @@
+//! Counts the runs that hold the permits of a namespace's workflow limits, and decides whether another may begin.
+//!
+//! # Contract
+//! One limiter serves all of a namespace's workflow limits, so a run takes its permits together or not at all. Up to
+//! four limits apply to it: those of all types and of its own type, each in total and for its fairness key.
+//!
+//! A parent may wait for its children, so a child must never wait for an ancestor's permit. The broker does not know
+//! who descends from whom. Instead, a holder that has open children does not count against the runs that have more
+//! ancestors than it has. So the deepest waiting run waits only for runs that depend on no waiting run.
+//!
+//! Where tickets and reports have an activity's fairness key, they have a run's *class*: its type, its key, and its
+//! depth if it is a parent.
+
+use std::collections::BTreeMap;
+
+use bristlecone_machine::admission::{self, ALL_TYPES, Lane};
+use bristlecone_proto::node::{KeyStatus, Throttle};
+use bristlecone_proto::record::{ConcurrencyLimit, Permit};
+use bristlecone_storage::planted;
+
+use super::RUNNING_MAX;
+
+/// The rank of a run that has no open children. A parent's rank is its depth.
+const CHILDLESS: u32 = u32::MAX;
+
+/// The holders of one namespace's permits.
+#[derive(Debug, Default)]
+pub(super) struct Holders {
+    /// By the keys of `ConcurrencyLimit::workflow_types`. No entry is empty.
+    by_type: BTreeMap<String, Counts>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    total: Ranks,
+    /// No entry is empty.
+    by_key: BTreeMap<String, Ranks>,
+}
+
+/// Numbers of holders by rank. None is 0.
+#[derive(Debug, Default)]
+struct Ranks(BTreeMap<u32, u32>);
+
+/// Returns the name under which a permit is counted. Peers parse it, so a change of this function is a format change.
+pub fn counted_as(permit: &Permit) -> String {
+    if permit.task_queue == admission::QUEUE {
+        class(permit.parent_at_depth.unwrap_or(CHILDLESS), &permit.workflow_type, &permit.fairness_key)
+    } else {
+        permit.fairness_key.clone()
+    }
+}
+
+/// Returns the class of a run that is being admitted.
+pub(super) fn class_of_ticket(lane: Lane<'_>, fairness_key: &str) -> String {
+    class(CHILDLESS, lane.workflow_type, fairness_key)
+}
+
+impl Holders {
+    /// Returns counts without any holder.
+    pub fn none() -> &'static Self {
+        static NONE: Holders = Holders { by_type: BTreeMap::new() };
+        &NONE
+    }
+
+    /// Replaces one addend of a class's counts, `old`, with `new`.
+    pub fn replace(&mut self, class: &str, old: u32, new: u32) {
+        let Some((rank, workflow_type, key)) = parse(class) else { return };
+        for name in types_of(workflow_type) {
+            let counts = self.by_type.entry(name.to_owned()).or_default();
+            counts.total.replace(rank, old, new);
+            if counts.by_key.entry(key.to_owned()).or_default().replace(rank, old, new) {
+                counts.by_key.remove(key);
+            }
+            if counts.by_key.is_empty() {
+                self.by_type.remove(name);
+            }
+        }
+    }
+
+    /// Returns whether a limit stops every run of a lane, whatever its fairness key.
+    pub fn is_full(&self, limits: &ConcurrencyLimit, lane: Lane<'_>) -> bool {
+        let max = |name| limits.workflow_types.get(name)?.queue_max;
+        types_of(lane.workflow_type).any(|name| max(name).is_some_and(|max| self.total(name, lane.depth) >= max))
+    }
+
+    /// Returns whether a run with this fairness key may begin, given that its lane is not full.
+    pub fn admits(&self, limits: &ConcurrencyLimit, lane: Lane<'_>, key: &str) -> bool {
+        let of_type = |name| Some((name, limits.workflow_types.get(name)?));
+        let mut covering =
+            types_of(lane.workflow_type).filter_map(of_type).filter(|(_, it)| admission::covers(it, key));
+        covering.all(|(name, limit)| {
+            !limit.is_counting
+                && admission::key_max(limit, key).is_none_or(|max| self.of_key(name, key, lane.depth) < max)
+                && self.total(ALL_TYPES, lane.depth) < RUNNING_MAX
+        })
+    }
+
+    /// Returns the number of a type's holders that count against a run at `depth`. At depth 0, all of them do.
+    pub fn total(&self, workflow_type: &str, depth: u32) -> u32 {
+        self.by_type.get(workflow_type).map_or(0, |counts| counts.total.against(depth))
+    }
+
+    /// Returns the fairness keys of a type's holders.
+    pub fn keys(&self, workflow_type: &str) -> impl Iterator<Item = &str> + use<'_> {
+        self.by_type.get(workflow_type).into_iter().flat_map(|counts| counts.by_key.keys()).map(String::as_str)
+    }
+
+    /// Describes a fairness key under the limit of a type. The throttle is only that of the key's own limit.
+    pub fn describe_key(&self, workflow_type: &str, limit: &ConcurrencyLimit, key: &str) -> KeyStatus {
+        let (running, max) = (self.of_key(workflow_type, key, 0), admission::key_max(limit, key));
+        let throttle = if max.is_some_and(|max| running >= max) { Throttle::Key } else { Throttle::None };
+        KeyStatus { fairness_key: key.to_owned(), running: running.into(), waiting: 0, max, throttle: throttle.into() }
+    }
+
+    fn of_key(&self, workflow_type: &str, key: &str, depth: u32) -> u32 {
+        self.by_type.get(workflow_type).and_then(|counts| counts.by_key.get(key)).map_or(0, |it| it.against(depth))
+    }
+}
+
+impl Ranks {
+    fn against(&self, depth: u32) -> u32 {
+        let from = if planted!(ParentsKeepPermits) { 0 } else { depth };
+        self.0.range(from..).map(|(_, count)| count).sum()
+    }
+
+    /// Replaces one addend of a rank's count. Returns whether no holder is left.
+    fn replace(&mut self, rank: u32, old: u32, new: u32) -> bool {
+        let count = self.0.remove(&rank).unwrap_or(0).saturating_sub(old).saturating_add(new);
+        if count > 0 {
+            self.0.insert(rank, count);
+        }
+        self.0.is_empty()
+    }
+}
+
+/// Returns the keys of the limits that a run of this type counts towards.
+fn types_of(workflow_type: &str) -> impl Iterator<Item = &str> {
+    std::iter::once(ALL_TYPES).chain((workflow_type != ALL_TYPES).then_some(workflow_type))
+}
+
+fn class(rank: u32, workflow_type: &str, key: &str) -> String {
+    format!("{rank}/{}/{workflow_type}{key}", workflow_type.len())
+}
+
+fn parse(class: &str) -> Option<(u32, &str, &str)> {
+    let (rank, rest) = class.split_once('/')?;
+    let (type_bytes, names) = rest.split_once('/')?;
+    let (workflow_type, key) = names.split_at_checked(type_bytes.parse().ok()?)?;
+    Some((rank.parse().ok()?, workflow_type, key))
+}

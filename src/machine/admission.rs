@@ -1,0 +1,243 @@
+//! Workflow limits: a run that one applies to waits for its *admission*, and then holds a permit until it closes.
+//!
+//! # Contract
+//! A waiting run has an ordinary history. Only the row of its workflow task is in the namespace's *admission queue*
+//! instead of its task queue, and its activities have no rows. So it joins that queue when it first needs a worker,
+//! and leaves it while it is paused. The queue's broker decides which run is admitted.
+//!
+//! | New run | State |
+//! |---|---|
+//! | no limit applies | none |
+//! | continue-as-new or reset of a run whose permit counts towards the same limits | takes over the permit |
+//! | any other, including a retry and a cron run | waits |
+//!
+//! The shard's copy of the metadata may be stale. A run that escapes a new limit is found by `CountWorkflow`.
+
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::String;
+
+use bristlecone_proto::entity::reply::Kind;
+use bristlecone_proto::entity::{AdmitWorkflow, CountWorkflow};
+use bristlecone_proto::record::{Admission, ConcurrencyLimit, Permit};
+use bristlecone_proto::temporal::api::common::v1::{Priority, WorkflowType};
+use bristlecone_proto::temporal::api::enums::v1::ContinueAsNewInitiator as Initiator;
+use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionCanceledEventAttributes;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::{EntityKind, Feature};
+
+use crate::entity::Run;
+use crate::entity::draft::{Draft, normal_queue};
+use crate::time::{nanos, timestamp};
+use crate::validate::INTERNAL_TASK_QUEUE;
+use crate::workflow::{close, event, fold};
+use crate::{Step, payload, reply};
+
+/// The name of a namespace's admission queue. No task queue can have it.
+pub const QUEUE: &str = "";
+/// The key in `ConcurrencyLimit::workflow_types` of the limit on all types together.
+pub const ALL_TYPES: &str = "";
+/// The search attribute that is `true` while a run is in the admission queue, and absent otherwise.
+pub const WAITS_ATTRIBUTE: &str = "TemporalWaitsForLimit";
+/// Deeper runs share a lane, which bounds the number of lanes.
+const DEPTH_MAX: u32 = 100;
+/// A run's first event shows its depth up to this one.
+const DEPTH_IN_HISTORY: u32 = 2;
+
+/// The waiting runs that the same limits apply to, apart from those on their fairness keys. It takes the place of the
+/// version in their task keys, so that a full limit does not keep the runs of other lanes from the broker.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Lane<'a> {
+    /// The number of the runs' ancestors.
+    pub depth: u32,
+    /// The runs' type if that has a limit of its own, and otherwise empty.
+    pub workflow_type: &'a str,
+}
+
+impl<'a> Lane<'a> {
+    /// Parses the key version of a task in an admission queue.
+    pub fn parse(key_version: &'a str) -> Self {
+        let (depth, workflow_type) = key_version.split_once('/').unwrap_or_default();
+        Self { depth: depth.parse().unwrap_or(0), workflow_type }
+    }
+}
+
+/// Returns the limit for one fairness key, if it has one.
+pub fn key_max(limit: &ConcurrencyLimit, fairness_key: &str) -> Option<u32> {
+    limit.key_max.get(fairness_key).copied().or(limit.key_default_max)
+}
+
+/// Returns whether `limit` applies to the runs with this fairness key.
+pub fn covers(limit: &ConcurrencyLimit, fairness_key: &str) -> bool {
+    limit.queue_max.is_some() || key_max(limit, fairness_key).is_some()
+}
+
+/// Returns the key version of the run's task in the admission queue, or `None` if the run does not wait.
+pub(crate) fn lane(run: &Run) -> Option<String> {
+    let admission = run.head.admission.as_ref().filter(|admission| admission.is_waiting)?;
+    Some(format!("{}/{}", depth(run).min(DEPTH_MAX), admission.workflow_type))
+}
+
+/// Returns the value of the run's permit row, if it has one.
+pub(crate) fn permit(run: &Run) -> Option<Permit> {
+    let admission = run.head.admission.as_ref().filter(|admission| admission.has_permit && run.is_running())?;
+    Some(Permit {
+        task_queue: QUEUE.into(),
+        fairness_key: admission.fairness_key.clone(),
+        workflow_type: admission.workflow_type.clone(),
+        // A parent must be above the deepest lane, which may hold its children.
+        parent_at_depth: (!run.children.is_empty()).then(|| depth(run).min(DEPTH_MAX - 1)),
+    })
+}
+
+/// Returns the `Head::depth` of the run's children.
+pub(crate) fn depth_of_children(draft: &Draft<'_>, run: &Run) -> u32 {
+    let depth = depth(run).saturating_add(1);
+    if depth > DEPTH_IN_HISTORY && draft.ctx().has_feature(Feature::WorkflowLimits) { depth } else { 0 }
+}
+
+/// Returns whether a new run with this type and priority must wait.
+pub(crate) fn applies(draft: &Draft<'_>, workflow_type: Option<&WorkflowType>, priority: Option<&Priority>) -> bool {
+    state_for(draft, workflow_type, priority).is_some()
+}
+
+/// Applies the limits to a run that the step creates. `previous` is the entity's current run before the step.
+pub(crate) fn enroll(draft: &Draft<'_>, run: &mut Run, previous: Option<&Run>) {
+    let previous = previous.filter(|it| it.started.first_execution_run_id == run.started.first_execution_run_id);
+    run.head.depth = previous.map_or(0, |previous| previous.head.depth);
+    let Some(state) = state_of(draft, run) else { return };
+    let continues = run.head.reset_start_time.is_some() || is_continued_as_new(run);
+    let has_permit = previous.filter(|_| continues).and_then(permit).is_some_and(|held| {
+        held.fairness_key == state.fairness_key && [ALL_TYPES, &held.workflow_type].contains(&&*state.workflow_type)
+    });
+    run.head.admission = Some(Box::new(Admission { is_waiting: !has_permit, has_permit, ..state }));
+}
+
+/// Handles a broker's claim of a run in the admission queue. The shard has checked the claim's ticket.
+pub(crate) fn admit(mut draft: Draft<'_>, input: &AdmitWorkflow) -> Step {
+    let run_id = &input.run_id;
+    let waits = |run: &&Run| is_queued(run) && run.head.workflow_task_stamp == input.stamp;
+    let claimed = draft.get(run_id).filter(waits).and_then(|run| {
+        let task = run.head.workflow_task.as_ref()?;
+        (task.scheduled_event_id == input.scheduled_event_id).then_some(task.scheduled_time)
+    });
+    let Some(since) = claimed else { return draft.reject(reply::workflow_task_not_found()) };
+    let (state, now) = (state_of(&draft, draft.run(run_id)), draft.now());
+    draft.begin_transition(run_id);
+    let run = draft.run_mut(run_id);
+    // The broker did not check a limit that the run's type has got meanwhile.
+    if let Some(state) = state.as_ref().filter(|state| lacks_type(run, state)) {
+        wait(run, state.clone());
+        return draft.finish(reply::rejected(reply::workflow_task_not_found()));
+    }
+    let waited = since.map_or(0, |since| now.saturating_sub(nanos(&since))).saturating_add(waited(run));
+    run.head.admission = Some(Box::new(Admission { has_permit: state.is_some(), waited, ..state.unwrap_or_default() }));
+    if let Some(task) = &mut run.head.workflow_task {
+        // The wait is neither the workers' latency, nor part of the time for which a task may heartbeat.
+        (task.scheduled_time, task.original_scheduled_time) = (Some(timestamp(now)), Some(timestamp(now)));
+    }
+    draft.finish(reply::done())
+}
+
+/// Handles `CountWorkflow`. A run that has begun gets a permit, even above the limit. Any other run waits.
+pub(crate) fn count(mut draft: Draft<'_>, input: &CountWorkflow) -> Step {
+    let (run_id, answer) = (&input.run_id, |has_permit| reply::of(Kind::HasPermit(has_permit)));
+    let run = draft.get(run_id).filter(|run| run.is_running());
+    let Some((run, state)) = run.and_then(|run| Some((run, state_of(&draft, run)?))) else {
+        return draft.unchanged(answer(false));
+    };
+    let held = permit(run);
+    if (held.is_some() || run.awaits_admission()) && !lacks_type(run, &state) {
+        return draft.unchanged(answer(held.is_some()));
+    }
+    draft.begin_transition(run_id);
+    let run = draft.run_mut(run_id);
+    let has_tried = run.has_started_task() || run.head.next_workflow_task_attempt > 1;
+    let has_permit = held.is_some() || (!run.awaits_admission() && (has_tried || has_state(run)));
+    if has_permit {
+        let fairness_key = held.map_or(state.fairness_key, |held| held.fairness_key);
+        run.head.admission = Some(Box::new(Admission { has_permit, fairness_key, waited: waited(run), ..state }));
+    } else {
+        wait(run, state);
+    }
+    draft.finish(answer(has_permit))
+}
+
+/// Cancels a waiting run that has nothing to clean up, without a worker. Call it at the end of a transition.
+pub(crate) fn close_if_canceled(draft: &mut Draft<'_>, run_id: &str) {
+    let run = draft.run(run_id);
+    if run.head.cancel_requested && is_queued(run) && !has_state(run) {
+        let canceled = WorkflowExecutionCanceledEventAttributes::default();
+        let event = event::new(draft.now(), Attributes::WorkflowExecutionCanceledEventAttributes(canceled));
+        close::close(draft, run_id, event);
+    }
+}
+
+/// Brings [`WAITS_ATTRIBUTE`] up to date. Call it at the end of a step.
+pub(crate) fn update_attribute(run: &mut Run) {
+    if run.head.admission.is_some() {
+        let value = is_queued(run).then(|| payload::search_attribute("Bool", "true".into()));
+        fold::set_attribute(run, WAITS_ATTRIBUTE, value);
+    }
+}
+
+/// Returns for how long the run waited until it was admitted, in nanoseconds.
+pub(crate) fn waited(run: &Run) -> i64 {
+    run.head.admission.as_ref().map_or(0, |admission| admission.waited)
+}
+
+/// Puts the run into the lane of `state`, which invalidates any offer of its workflow task.
+fn wait(run: &mut Run, state: Admission) {
+    run.head.admission = Some(Box::new(Admission { is_waiting: true, waited: waited(run), ..state }));
+    run.head.workflow_task_stamp = run.head.workflow_task_stamp.wrapping_add(1);
+}
+
+fn is_queued(run: &Run) -> bool {
+    run.awaits_admission() && run.is_running() && !run.is_paused() && run.head.workflow_task.is_some()
+}
+
+/// Returns whether the workflow's code has run, in this run or in the one that it continues.
+fn has_state(run: &Run) -> bool {
+    run.head.previous_started_event_id != 0 || is_continued_as_new(run)
+}
+
+fn is_continued_as_new(run: &Run) -> bool {
+    !run.started.continued_execution_run_id.is_empty()
+        && !matches!(run.started.initiator(), Initiator::Retry | Initiator::CronSchedule)
+}
+
+/// Returns whether the run's type has a limit that the run is not recorded under.
+fn lacks_type(run: &Run, state: &Admission) -> bool {
+    state.workflow_type != ALL_TYPES
+        && run.head.admission.as_ref().is_none_or(|known| known.workflow_type != state.workflow_type)
+}
+
+/// Returns the number of the run's ancestors.
+fn depth(run: &Run) -> u32 {
+    let Some(parent) = &run.started.parent_workflow_execution else { return 0 };
+    let root = run.started.root_workflow_execution.as_ref();
+    let is_root = root.is_none_or(|root| root.workflow_id == parent.workflow_id);
+    run.head.depth.max(if is_root { 1 } else { DEPTH_IN_HISTORY })
+}
+
+fn state_of(draft: &Draft<'_>, run: &Run) -> Option<Admission> {
+    let state = state_for(draft, run.started.workflow_type.as_ref(), run.head.priority.as_ref());
+    state.filter(|_| normal_queue(run) != INTERNAL_TASK_QUEUE)
+}
+
+/// Returns the type and the key under which a run is counted, or `None` if no limit applies to it.
+fn state_for(
+    draft: &Draft<'_>,
+    workflow_type: Option<&WorkflowType>,
+    priority: Option<&Priority>,
+) -> Option<Admission> {
+    let limits = &draft.ctx().namespaces.workflow_limits(&draft.id().namespace_id)?.workflow_types;
+    let name = workflow_type.map(|it| it.name.as_str()).filter(|name| limits.contains_key(*name)).unwrap_or(ALL_TYPES);
+    let key = priority.map_or("", |priority| &priority.fairness_key);
+    let is_covered = [ALL_TYPES, name].into_iter().filter_map(|name| limits.get(name)).any(|limit| covers(limit, key));
+    (is_covered && draft.id().kind() == EntityKind::Workflow).then(|| Admission {
+        workflow_type: name.into(),
+        fairness_key: key.into(),
+        ..Admission::default()
+    })
+}
