@@ -34,7 +34,7 @@ def test_a_workflow_limit_is_managed_and_explains_why_a_run_waits(cluster, page,
     expect(page.get_by_text("for the limit on type Order: 1 running, 1 allowed")).to_be_visible()
     expect(page.get_by_text("no worker is polling")).to_have_count(0)
     screenshot("run-waits-for-limit")
-    link(page, "Open the workflow limits").click()
+    link(page, "View the workflow limits").click()
     button(page, "Remove").click()
     submit(page, "Remove")
     expect(page.get_by_text("No workflow limits")).to_be_visible()

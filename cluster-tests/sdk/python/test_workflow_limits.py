@@ -1,6 +1,7 @@
 """Limits on running workflows, as applications with an unmodified SDK experience them."""
 
 import asyncio
+import functools
 import json
 import subprocess
 from datetime import timedelta
@@ -20,9 +21,11 @@ from temporalio.client import (
 )
 from temporalio.common import Priority, RetryPolicy
 from temporalio.exceptions import ApplicationError, CancelledError, TimeoutError
+from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import NODES, PROGRAM, until
+from conftest import NODES, PROGRAM, free_port, launch, until
+from test_settings import counter
 
 QUEUE = "limited"
 
@@ -91,8 +94,16 @@ class Exports:
         await asyncio.gather(*[workflow.execute_child_workflow(Export.run, id=id) for id in ids])
 
 
+@workflow.defn
+class Nap:
+    @workflow.run
+    async def run(self):
+        await workflow.sleep(timedelta(days=1))
+        return workflow.time()
+
+
 class Shop:
-    """A namespace of its own."""
+    """The workflows and limits of a client's namespace."""
 
     def __init__(self, client):
         self.client = client
@@ -100,7 +111,7 @@ class Shop:
     async def limit(self, *arguments):
         """Runs `workflow-limit` and returns its JSON output, or None if it fails or the broker is counting."""
         command = [PROGRAM, "workflow-limit", *arguments, "-n", self.client.namespace, "--output=json"]
-        command.append(f"--address={NODES[0]}")
+        command.append(f"--address={self.client.service_client.config.target_host}")
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=60)
         return json.loads(done.stdout) if done.returncode == 0 else None
 
@@ -328,3 +339,21 @@ async def test_paused_delayed_and_scheduled_runs_take_no_permit_before_their_tim
     await until(lambda: shop.are_waiting("scheduled"))
     await shop.client.workflow_service.unpause_workflow_execution(messages.UnpauseWorkflowExecutionRequest(**target))
     await until(lambda: shop.are_waiting("paused scheduled"))
+
+
+async def test_the_test_server_skips_time_while_runs_wait_and_metrics_count_them():
+    port = free_port()
+    options = dict(test_server_existing_path=PROGRAM, test_server_extra_args=[f"--metrics-port={port}"])
+    async with await launch(functools.partial(WorkflowEnvironment.start_time_skipping, **options)) as env:
+        shop = Shop(env.client)
+        await shop.set("--type=Nap", "--max=1")
+        naps = [await env.client.start_workflow(Nap.run, id=id, task_queue=QUEUE) for id in "abc"]
+
+        async def are_counted():
+            gauges = "workflow_limit_running", "workflow_limit_waiting"
+            return [await asyncio.to_thread(counter, port, gauge) for gauge in gauges] == [1, 2]
+
+        await until(are_counted)
+        async with Worker(env.client, task_queue=QUEUE, workflows=[Nap], workflow_runner=UnsandboxedWorkflowRunner()):
+            ends = [await nap.result() for nap in naps]
+        assert [round((end - ends[0]) / 86_400) for end in ends] == [0, 1, 2]

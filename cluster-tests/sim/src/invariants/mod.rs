@@ -33,4 +33,5 @@ pub(crate) mod shutdown;
 pub(crate) mod timers;
 pub(crate) mod visibility;
 pub(crate) mod waiters;
+pub(crate) mod workflow_limits;
 pub(crate) mod workflow_tasks;

@@ -44,7 +44,8 @@ pub async fn watch(world: Arc<World>, max: usize) {
     loop {
         let has_begun = |run: &&Run| run.head.previous_started_event_id != 0 || run.has_started_task();
         let runs = open_runs(&world);
-        let running = runs.iter().filter(|run| run.started.parent_workflow_execution.is_none()).filter(has_begun).count();
+        let running =
+            runs.iter().filter(|run| run.started.parent_workflow_execution.is_none()).filter(has_begun).count();
         if running > max {
             return world.report_violation(format!("workflow-limits: {running} workflows run under a limit of {max}"));
         }
@@ -58,7 +59,10 @@ pub async fn finish(world: &World) {
         let status = status(world, node).await?;
         let admitted = open_runs(world).iter().filter(|run| !run.awaits_admission()).count() as u64;
         let is_counted = status.throttle() != Throttle::Counting && status.uncounted_shards.is_empty();
-        ensure!(is_counted && status.running == admitted, "{admitted} runs are admitted, but the broker has {status:?}");
+        ensure!(
+            is_counted && status.running == admitted,
+            "{admitted} runs are admitted, but the broker has {status:?}"
+        );
         Ok(())
     })
     .await;

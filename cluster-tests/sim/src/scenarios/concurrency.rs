@@ -191,7 +191,7 @@ async fn schedule(cluster: &TestCluster, node: &Arc<SimNode>, is_led: bool, coun
     Ok(())
 }
 
-fn namespace_id(node: &SimNode) -> anyhow::Result<String> {
+pub(super) fn namespace_id(node: &SimNode) -> anyhow::Result<String> {
     Ok(internals(node)?.meta.view().namespace(NAMESPACE).context("there is no namespace")?.record.id.clone())
 }
 

@@ -5,20 +5,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::admin::ReleaseWorkflowRequest;
+use bristlecone_proto::entity::{EntityId, Quarantine, input};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, RespondWorkflowTaskCompletedRequest, SignalWorkflowExecutionRequest,
     StartWorkflowExecutionRequest,
 };
+use bristlecone_storage::state::keys::slot_of;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::concurrency::{namespace_id, send_to_leader};
 use super::restore::{FAULTS, first_point};
 use super::splits::{split, widest};
-use super::{TestCluster, until};
+use super::{TestCluster, internals, until};
 use crate::clients::NAMESPACE;
+use crate::invariants::concurrency::admin;
 use crate::invariants::workflow_limits as invariant;
 use crate::options::Options;
 use crate::run::is_formed;
@@ -43,7 +49,7 @@ pub(super) async fn across_changes(cluster: &TestCluster) -> anyhow::Result<()> 
     let workers = spawn_workers(cluster, &running);
     start(cluster, 0..MAX, "S C").await?;
     expect(&running, 0, "the first starts").await?;
-    tokio::spawn(invariant::watch(Arc::clone(world), MAX));
+    let watch = tokio::spawn(invariant::watch(Arc::clone(world), MAX));
     invariant::set(world, u32::try_from(MAX)?).await;
     start(cluster, MAX..10 * MAX, "S C").await?;
     expect(&running, 0, "setting the limit").await?;
@@ -72,9 +78,24 @@ pub(super) async fn across_changes(cluster: &TestCluster) -> anyhow::Result<()> 
     let _workers = spawn_workers(cluster, &running);
     expect(&running, 5, "a restore").await?;
     advance(cluster, &running, 6, "a restore").await?;
+    watch.abort();
+    quarantine_and_release(cluster, &running).await?;
     invariant::finish(world).await;
     until("the runs that the limit held back", async || running.lock().len() == 4 * MAX).await?;
     cluster.check()
+}
+
+/// Quarantines a running workflow, which lets another begin, and then releases it.
+async fn quarantine_and_release(cluster: &TestCluster, running: &Running) -> anyhow::Result<()> {
+    let (node, workflow_id) = (cluster.other(&[])?, running.lock().first().context("nothing runs")?.clone());
+    let entity = EntityId::new(&namespace_id(&node)?, NAMESPACE, EntityKind::Workflow, &workflow_id);
+    let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
+    let group_id = internals(&node)?.meta.view().shard_of(slot).context("there is no shard")?.group_id;
+    send_to_leader(cluster, group_id, entity, input::Kind::Quarantine(Quarantine { reason: "injected".into() }))
+        .await?;
+    until("another workflow", async || running.lock().len() > MAX).await.context("violated: workflow-limits")?;
+    let release = ReleaseWorkflowRequest { namespace: NAMESPACE.into(), workflow_id };
+    Ok(admin(&cluster.world, &node).release_workflow(release).await.map(drop)?)
 }
 
 /// Works off a queue of parents that continue as new, under random faults and splits.

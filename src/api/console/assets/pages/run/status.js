@@ -87,11 +87,12 @@ function advice(run, { remedy, link }) {
   return (remedy || link) && h('p', { class: 'run-advice' }, words, ' ', linkOf(run, link));
 }
 
-function linkOf(run, { queue, deployment, child, next, stack } = {}) {
+function linkOf(run, { queue, deployment, child, next, stack, limits } = {}) {
   const { namespace, workflowId, runId } = run;
   const link = (label, ...segments) => h('a', { href: href('namespaces', namespace, ...segments) }, label);
   if (queue) return link('View the task queue', 'task-queues', queue);
   if (deployment) return link('View the deployment', 'worker-deployments', deployment);
+  if (limits) return link('View the workflow limits', 'workflow-limits');
   if (next) return link('View the next run', 'workflows', workflowId, next);
   if (stack) return link('See where its code is waiting', 'workflows', workflowId, runId, 'query', { stack: 1 });
   return child && h('a', { href: runHref(namespace, child.workflowId, child.runId) }, 'View the child workflow');
