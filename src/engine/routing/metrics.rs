@@ -146,6 +146,8 @@ fn operation_of(kind: &Kind) -> (&'static str, &'static str) {
         | Kind::Archived(_)
         | Kind::CallbackAttempted(_)
         | Kind::NexusCallResult(_)
+        | Kind::AdmitWorkflow(_)
+        | Kind::CountWorkflow(_)
         | Kind::Fence(_) => history!("Internal"),
     }
 }

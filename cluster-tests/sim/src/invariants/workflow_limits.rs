@@ -102,5 +102,5 @@ fn open_runs_on(node: &SimNode, shard: &GroupStatus, namespace_id: &str) -> Opti
         ControlFlow::Continue(())
     });
     scanned.ok()?;
-    open.iter().map(|(slot, id, run_id)| Some(loader::run(&store, *slot, id, run_id).ok()??.0)).collect()
+    open.iter().map(|(slot, id, run_id)| Some(loader::run(&*store, *slot, id, run_id).ok()??.0)).collect()
 }
