@@ -56,6 +56,7 @@ const BOXED: &[&str] = &[
     ".bristlecone.record.v1.Update.serialization_context",
     ".bristlecone.record.v1.Head.standalone",
     ".bristlecone.record.v1.Head.routing",
+    ".bristlecone.record.v1.Head.admission",
     ".bristlecone.record.v1.Head.time_skipping",
     ".bristlecone.record.v1.ScheduleHead.time_skipping",
     ".bristlecone.record.v1.Activity.permit",

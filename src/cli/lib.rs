@@ -40,6 +40,7 @@ mod start_dev;
 mod task_queue;
 mod version;
 mod visibility;
+mod workflow_limit;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -108,6 +109,9 @@ enum Command {
     /// List task queues, and manage their concurrency limits.
     #[command(subcommand)]
     TaskQueue(task_queue::Command),
+    /// Limit how many workflows of a type or a fairness key run at the same time.
+    #[command(subcommand, after_help = help::WORKFLOW_LIMIT)]
+    WorkflowLimit(workflow_limit::Command),
     /// Show and change how long a namespace keeps closed runs, by their outcome.
     #[command(subcommand, after_help = help::RETENTION)]
     Retention(retention::Command),
@@ -203,6 +207,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Doctor(args) => doctor::run(&args),
         Command::Auth(command) => auth::run(command),
         Command::TaskQueue(command) => task_queue::run(command),
+        Command::WorkflowLimit(command) => workflow_limit::run(command),
         Command::Retention(command) => retention::run(command),
         Command::Visibility(command) => visibility::run(command),
         Command::Archive(command) => archive::run(command),

@@ -154,9 +154,11 @@ admin_rpcs! {
     ReleaseWorkflow(ReleaseWorkflowRequest) -> ReleaseWorkflowResponse: ClusterAdmin,
         release_workflow(request, deadline), audit [namespace, workflow_id];
     SetConcurrencyLimit(SetConcurrencyLimitRequest) -> SetConcurrencyLimitResponse: NamespaceAdmin,
-        set_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, key_max];
+        set_concurrency_limit(request, claims, deadline),
+        audit [namespace, task_queue, workflow_type, queue_max, key_default_max, key_max];
     UnsetConcurrencyLimit(UnsetConcurrencyLimitRequest) -> UnsetConcurrencyLimitResponse: NamespaceAdmin,
-        unset_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, keys, all];
+        unset_concurrency_limit(request, claims, deadline),
+        audit [namespace, task_queue, workflow_type, queue_max, key_default_max, keys, all];
     ListTaskQueues(ListTaskQueuesRequest) -> ListTaskQueuesResponse: NamespaceRead,
         list_task_queues(request, claims, deadline), audit [namespace];
     DescribeUsage(DescribeUsageRequest) -> DescribeUsageResponse: NamespaceRead,

@@ -11,7 +11,7 @@ const KNOWN: &str = include_str!("known.txt");
 const OTHER_RELEASES: &str = include_str!("other_releases.txt");
 
 /// Names that other Temporal releases use for a supported setting, each with its current name.
-const ALIASES: [(&str, &str); 9] = [
+const ALIASES: [(&str, &str); 11] = [
     ("callback.allowedAddresses", "component.callbacks.allowedAddresses"),
     ("callback.request.timeout", "component.callbacks.request.timeout"),
     ("callback.retryPolicy.initialInterval", "component.callbacks.retryPolicy.initialInterval"),

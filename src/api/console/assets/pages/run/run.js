@@ -7,6 +7,7 @@ import { timeMs } from '../../lib/format.js';
 import { decodeLabels } from '../../lib/payloads.js';
 import { href } from '../../lib/router.js';
 import { poll } from '../../lib/ui.js';
+import { waitsForLimit } from './admission.js';
 import { queueKey } from './dispatch.js';
 import { CLOSING, attributesOf } from './events.js';
 import { History, isFinal, quarantineOf } from './history.js';
@@ -39,8 +40,8 @@ export class Run {
   #changed;
   #description;
   #error;
-  /** The `queues` and `limits` of the run's ready tasks. */
-  #dispatch = { queues: {}, limits: {} };
+  /** The `queues` and `limits` of the run's ready tasks, and its `workflowLimits`. */
+  #dispatch = { queues: {}, limits: {}, workflowLimits: [] };
   #children = {};
   #childrenDue = 0;
   /** The id of the workflow task that `metadata` reflects, and when a worker may be asked again. */
@@ -241,8 +242,17 @@ export class Run {
         type === 'activity' && ask('DescribeConcurrencyLimit', { taskQueue: queue, fairnessKeys }),
       ]);
     };
-    await Promise.all([...Map.groupBy(readyTasks(description), queueKey)].slice(0, QUEUES_MAX).map(inspect));
-    return { queues, limits };
+    const inspectLimits = async ({ type, priority }) => {
+      const fairnessKeys = [priority?.fairnessKey ?? ''];
+      const describe = (workflowType) => ask('DescribeConcurrencyLimit', { workflowType, fairnessKeys });
+      const described = await Promise.all([type.name, ''].map(describe));
+      return described.map((response) => response?.queue).filter(Boolean);
+    };
+    const [workflowLimits] = await Promise.all([
+      waitsForLimit(description) ? inspectLimits(description.workflowExecutionInfo) : [],
+      ...[...Map.groupBy(readyTasks(description), queueKey)].slice(0, QUEUES_MAX).map(inspect),
+    ]);
+    return { queues, limits, workflowLimits };
   }
 }
 
