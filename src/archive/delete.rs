@@ -56,8 +56,8 @@ impl Archive {
         }
         let mut deletion = Deletion::default();
         for object in objects {
-            if let Some((run, extension @ (names::HISTORY | names::LISTED))) =
-                names::parse_run_key(workflow_id, &object.key)
+            if let Some((run, extension)) = names::parse_run_key(workflow_id, &object.key)
+                && (matches!(extension, names::HISTORY | names::LISTED) || extension.starts_with(names::PART))
             {
                 deletion.histories += usize::from(extension == names::HISTORY);
                 deletion.add(run);

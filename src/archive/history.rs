@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bristlecone_base::memory;
 use bristlecone_proto::archive::header::Kind;
-use bristlecone_proto::archive::{Batches, Block};
+use bristlecone_proto::archive::{Batches, Block, HistoryHeader};
 use bytes::Bytes;
 
 use super::object::{self, Layout};
@@ -27,6 +27,8 @@ pub struct History {
     pub last_batch_id: i64,
     archive: Archive,
     key: String,
+    /// The event ids of the parts that precede the blocks.
+    parts: Vec<Range<i64>>,
     blocks: Vec<(Block, Range<u64>)>,
     /// The bytes that were fetched together with the header.
     start: Bytes,
@@ -110,8 +112,13 @@ impl History {
             return Ok(Vec::new());
         }
         let nearest = if reverse { ids.end - 1 } else { ids.start };
-        let blocks_up_to = self.blocks.partition_point(|(block, _)| block.first_event_id <= nearest);
-        let mut batches = self.block(blocks_up_to.saturating_sub(1)).await?;
+        let part = match self.parts.iter().find(|part| part.contains(&nearest)) {
+            Some(part) => Some(self.open_part(part).await?),
+            None => None,
+        };
+        let object = part.as_ref().unwrap_or(self);
+        let blocks_up_to = object.blocks.partition_point(|(block, _)| block.first_event_id <= nearest);
+        let mut batches = object.own_block(blocks_up_to.saturating_sub(1)).await?;
         batches.retain(|batch| batch.ids.start < ids.end && ids.start < batch.ids.end);
         if reverse {
             batches.reverse();
@@ -125,9 +132,9 @@ impl History {
         Ok(batches)
     }
 
-    /// Returns the number of blocks.
+    /// Returns the number of blocks. A whole part counts as one.
     pub fn blocks(&self) -> usize {
-        self.blocks.len()
+        self.parts.len() + self.blocks.len()
     }
 
     /// Reads the batches of one block, and checks that they continue the ids of the block before. The block stays
@@ -136,6 +143,42 @@ impl History {
     /// # Errors
     /// The store failed, the block is corrupt or does not exist, or the call has no memory for it.
     pub async fn block(&self, index: usize) -> Result<Vec<Batch>> {
+        let Some(ids) = self.parts.get(index) else { return self.own_block(index - self.parts.len()).await };
+        let (part, mut batches) = (self.open_part(ids).await?, Vec::new());
+        for index in 0..part.blocks.len() {
+            batches.extend(part.own_block(index).await?);
+        }
+        Ok(batches)
+    }
+
+    /// Reads the header of a part, and returns it as a history that has only those events.
+    async fn open_part(&self, ids: &Range<i64>) -> Result<Self> {
+        let key = names::part_key(&self.archive.namespace_id, &self.run, ids)?;
+        let (layout, start) = self
+            .archive
+            .read_layout(&key)
+            .await?
+            .ok_or_else(|| Error::corrupt(&self.key, format!("it lacks {key}")))?;
+        let is_named =
+            |header: &HistoryHeader| header.run.as_ref() == Some(&self.run) && header.next_event_id == ids.end;
+        let first = layout.blocks.first().map(|(block, _)| block.first_event_id);
+        match layout.kind {
+            Kind::Part(header) if is_named(&header) && first == Some(ids.start) => Ok(Self {
+                run: self.run.clone(),
+                next_event_id: ids.end,
+                last_batch_id: header.last_batch_id,
+                archive: self.archive.clone(),
+                key,
+                parts: Vec::new(),
+                blocks: layout.blocks,
+                start,
+            }),
+            _ => Err(Error::corrupt(&key, "it is not the part that its name says")),
+        }
+    }
+
+    /// Reads a block of this object.
+    async fn own_block(&self, index: usize) -> Result<Vec<Batch>> {
         let missing = || Error::Invalid(format!("{} has no block {index}", self.key));
         let (block, range) = self.blocks.get(index).cloned().ok_or_else(missing)?;
         let end = self.blocks.get(index + 1).map_or(self.next_event_id, |(next, _)| next.first_event_id);
@@ -157,14 +200,26 @@ impl History {
             return Err(Error::corrupt(&key, "it is the history of another run"));
         }
         let (next_event_id, last_batch_id) = (header.next_event_id, header.last_batch_id);
-        let firsts: Vec<i64> = layout.blocks.iter().map(|(block, _)| block.first_event_id).collect();
-        let is_ordered = firsts.first() == Some(&1)
+        let own = layout.blocks.iter().map(|(block, _)| block.first_event_id);
+        let firsts: Vec<i64> = header.parts.iter().copied().chain(own).collect();
+        let is_ordered = !layout.blocks.is_empty()
+            && firsts.first() == Some(&1)
             && firsts.is_sorted_by(|earlier, later| earlier < later)
             && firsts.last().is_some_and(|last| (*last..next_event_id).contains(&last_batch_id));
         if !is_ordered {
             return Err(Error::corrupt(&key, "the event ids in its header are out of order"));
         }
-        Ok(Self { run, next_event_id, last_batch_id, archive: archive.clone(), key, blocks: layout.blocks, start })
+        let parts = header.parts.iter().zip(firsts.iter().skip(1)).map(|(first, end)| *first..*end).collect();
+        Ok(Self {
+            run,
+            next_event_id,
+            last_batch_id,
+            archive: archive.clone(),
+            key,
+            parts,
+            blocks: layout.blocks,
+            start,
+        })
     }
 }
 

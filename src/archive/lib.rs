@@ -3,7 +3,7 @@
 //! # Contract
 //! Every write is idempotent, and only [`Archive::delete`] deletes. To archive runs:
 //! 1. Call [`Archive::write_namespace`] for each URI, at least once for each version of the namespace.
-//! 2. Call [`Archive::write_history`] for each run.
+//! 2. Call [`Archive::write_history`] for each run, or [`Archive::write_part`] for each part of a large one.
 //! 3. Call [`Archive::write_records`] for many runs at once, after their histories are written.
 //!
 //! Readers check each object against its checksums and against the name under which they found it. Compression and
@@ -36,6 +36,7 @@ pub use records::run_of;
 pub use search::{Hit, Page, Position, Search};
 pub use timelines::mark_if_discarded;
 pub use verify::Verified;
+pub use write::HistoryUpload;
 
 use bristlecone_base::memory::Exhausted;
 use bristlecone_objects as objects;

@@ -4,6 +4,7 @@
 //! ```text
 //! <namespace id>/namespace/<version>.namespace
 //! <namespace id>/workflows/<hh>/<SHA-256 of the workflow id>/<run id>/<close time>.history, .listed or .deleted
+//! <namespace id>/workflows/<hh>/<SHA-256 of the workflow id>/<run id>/<close time>.part-<first id>-<end id>
 //! <namespace id>/records/<YYYY-MM-DD>/<HH>/<newest>-<oldest>-<hash>.records
 //! ```
 //! Stores list keys only in ascending order, so the close times in the name of a records object count backward from the
@@ -24,6 +25,8 @@ pub(super) const DAY: i64 = 24 * HOUR;
 pub(super) const HISTORY: &str = "history";
 pub(super) const LISTED: &str = "listed";
 pub(super) const DELETED: &str = "deleted";
+/// Begins the extension of a part of a history.
+pub(super) const PART: &str = "part-";
 
 /// The parsed key of a records object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +74,11 @@ pub(super) fn run_key(namespace_id: &str, run: &Run, extension: &str) -> Result<
         return Err(Error::Invalid(format!("run {:?} has an invalid id or close time", run.run_id)));
     }
     Ok(format!("{}/{}/{:019}.{extension}", workflow_dir(namespace_id, &run.workflow_id), run.run_id, run.close_time))
+}
+
+/// Returns the key of the part of a run's history that has the events `ids`.
+pub(super) fn part_key(namespace_id: &str, run: &Run, ids: &std::ops::Range<i64>) -> Result<String> {
+    run_key(namespace_id, run, &format!("{PART}{}-{}", ids.start, ids.end))
 }
 
 /// Returns the run that a key below a workflow's directory names, and the key's extension.

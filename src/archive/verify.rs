@@ -50,7 +50,9 @@ impl Archive {
         }
         let extension = key.rsplit_once('.').map_or("", |(_, extension)| extension);
         if !matches!(extension, names::HISTORY | names::LISTED | "namespace") {
-            return Ok(Verified { is_foreign: extension != names::DELETED, ..Verified::default() });
+            // A part is verified with its history.
+            let is_foreign = extension != names::DELETED && !extension.starts_with(names::PART);
+            return Ok(Verified { is_foreign, ..Verified::default() });
         }
         let Some((layout, start)) = self.read_layout(key).await? else { return Ok(Verified::default()) };
         layout.check_size(key, object.bytes)?;

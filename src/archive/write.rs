@@ -21,6 +21,27 @@ const RECORDS_BYTES: usize = 1 << 20;
 /// The keys of records objects, by run id.
 type ObjectKeys = BTreeMap<String, String>;
 
+/// The progress of writing a history in parts.
+#[derive(Debug, Clone)]
+pub struct HistoryUpload {
+    run: Run,
+    /// The first event id of each part so far.
+    parts: Vec<i64>,
+    next_event_id: i64,
+}
+
+impl HistoryUpload {
+    /// Begins at the run's first event.
+    pub fn new(run: Run) -> Self {
+        Self { run, parts: Vec::new(), next_event_id: 1 }
+    }
+
+    /// Returns the id of the first event that has not been written.
+    pub fn next_event_id(&self) -> i64 {
+        self.next_event_id
+    }
+}
+
 impl Archive {
     /// Writes the namespace's name and search attributes, which readers need when there is no cluster.
     ///
@@ -45,11 +66,24 @@ impl Archive {
     /// # Errors
     /// The store failed, or [`Error::Invalid`] if the event ids do not count up from 1.
     pub async fn write_history(&self, run: Run, batches: Vec<Bytes>) -> Result<u64> {
-        let key = names::run_key(&self.namespace_id, &run, names::HISTORY)?;
-        let archive = self.clone();
-        let object = self.tasks.blocking(move || encode_history(&archive, run, batches)).await?;
+        self.write_part(&mut HistoryUpload::new(run), batches, true).await
+    }
+
+    /// Like [`Archive::write_history`], for the batches from [`HistoryUpload::next_event_id`] on. The history becomes
+    /// readable with its last part. Each part is complete in itself, so those of several attempts can be mixed.
+    ///
+    /// # Errors
+    /// The same. The upload must then be started again.
+    pub async fn write_part(&self, upload: &mut HistoryUpload, batches: Vec<Bytes>, is_last: bool) -> Result<u64> {
+        let (archive, before) = (self.clone(), upload.clone());
+        let (object, end) = self.tasks.blocking(move || encode_history(&archive, before, batches, is_last)).await?;
+        let key = match is_last {
+            true => names::run_key(&self.namespace_id, &upload.run, names::HISTORY)?,
+            false => names::part_key(&self.namespace_id, &upload.run, &(upload.next_event_id..end))?,
+        };
         let bytes = object.len() as u64;
         self.store.put(&key, object).await?;
+        upload.parts.push(std::mem::replace(&mut upload.next_event_id, end));
         Ok(bytes)
     }
 
@@ -85,11 +119,18 @@ impl Archive {
     }
 }
 
-fn encode_history(archive: &Archive, run: Run, batches: Vec<Bytes>) -> Result<Bytes> {
+/// Returns the object, and the id after that of its last event.
+fn encode_history(
+    archive: &Archive,
+    upload: HistoryUpload,
+    batches: Vec<Bytes>,
+    is_last: bool,
+) -> Result<(Bytes, i64)> {
+    let HistoryUpload { run, parts, next_event_id: first } = upload;
     let gap = |id| Error::Invalid(format!("the history of run {} cannot be read at event {id}", run.run_id));
     let mut builder = Builder::new(archive);
-    let (mut block, mut block_bytes, mut block_id) = (Batches::default(), 0, 1);
-    let (mut last_batch_id, mut next_event_id) = (0, 1);
+    let (mut block, mut block_bytes, mut block_id) = (Batches::default(), 0, first);
+    let (mut last_batch_id, mut next_event_id) = (0, first);
     let mut batches = batches.into_iter().peekable();
     while let Some(batch) = batches.next() {
         last_batch_id = next_event_id;
@@ -102,9 +143,11 @@ fn encode_history(archive: &Archive, run: Run, batches: Vec<Bytes>) -> Result<By
         }
     }
     if last_batch_id == 0 {
-        return Err(gap(1));
+        return Err(gap(first));
     }
-    builder.finish(Kind::History(HistoryHeader { run: Some(run), next_event_id, last_batch_id }))
+    let header = HistoryHeader { run: Some(run), next_event_id, last_batch_id, parts: Vec::new() };
+    let kind = if is_last { Kind::History(HistoryHeader { parts, ..header }) } else { Kind::Part(header) };
+    Ok((builder.finish(kind)?, next_event_id))
 }
 
 fn encode_listed(archive: &Archive, records: &[Record]) -> Result<Vec<(String, Bytes)>> {

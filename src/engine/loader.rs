@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bristlecone_machine::entity::ReceiptKey;
+use bristlecone_machine::entity::cold::ColdId;
 use bristlecone_machine::entity::load::Loader;
 use bristlecone_machine::{Entity, Row, Run};
 use bristlecone_proto::entity::{EntityId, Send};
@@ -86,6 +87,29 @@ pub fn run(
         Err(LoadError::Corrupt(_)) => owns(rows, slot, id, run_id)?,
     };
     if is_owned || planted!(RunOwnerUnchecked) { found } else { Ok(None) }
+}
+
+/// Reads a cold row of a loaded run. Returns `None` if it does not exist.
+///
+/// # Errors
+/// Fails if the store cannot be read or the row is corrupt.
+pub fn cold_row(
+    rows: &(impl Read + ?Sized),
+    slot: Slot,
+    run_id: &str,
+    id: &ColdId,
+) -> Result<Option<record::Update>, LoadError> {
+    let value = rows.get(&cold_key(run_id, id).encode(slot))?;
+    value.map(record::Update::decode).transpose().map_err(|error| corrupt("run", &error))
+}
+
+/// Returns the storage key of a cold row.
+pub(crate) fn cold_key<'a>(run_id: &'a str, id: &'a ColdId) -> Key<'a> {
+    let row = match id {
+        ColdId::Signal(id) => RunRow::ColdSignalRequest { request: id.as_str().into() },
+        ColdId::Update(id) => RunRow::ColdUpdate { update: id.as_str().into() },
+    };
+    Key::run(run_id, row)
 }
 
 /// Returns whether a run belongs to the entity, using only rows whose keys include the namespace. This works for runs
@@ -182,14 +206,14 @@ pub(crate) fn run_in_any_namespace(
     let first = WrittenHistory { run_id: run_id.to_string(), first_event_id: 1, end_event_id, bytes };
     let mut loader = Loader::new(id.clone());
     loader.row(Row::History { run_id: run_id.to_string(), first_event_id: 1, events });
-    scan(rows, "run", &keys::run_rows(slot, run_id), |key, value| {
+    scan(rows, "run", &keys::loaded_run_rows(slot, run_id), |key, value| {
         if let Key::Run { row, .. } = key {
             loader.row(run_row(run_id, row, value)?);
         }
         Ok(())
     })?;
     let mut entity = assemble(loader)?;
-    let Some(run) = entity.runs.remove(run_id) else {
+    let Some(run) = entity.runs.remove(run_id).or(entity.staged) else {
         return Err(LoadError::Corrupt(format!(
             "run {run_id} has a history and no head, or does not begin with its start"
         )));
@@ -262,6 +286,12 @@ fn run_row(run_id: &str, row: RunRow<'_>, value: Bytes) -> Result<Row, DecodeErr
             request_id: request.into_owned(),
             request: Some(record::SignalRequest::decode(value)?),
         },
+        RunRow::ColdSignalRequest { request } => {
+            Row::Cold { run_id, id: ColdId::Signal(request.into_owned()), update: record::Update::default() }
+        }
+        RunRow::ColdUpdate { update } => {
+            Row::Cold { run_id, id: ColdId::Update(update.into_owned()), update: record::Update::decode(value)? }
+        }
         RunRow::Callback { number } => {
             Row::Callback { run_id, number, callback: Some(record::Callback::decode(value)?.into()) }
         }

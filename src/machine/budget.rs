@@ -6,7 +6,7 @@
 //!
 //! Some work can be split across steps, such as firing due timers and searching a schedule. That work stops when it
 //! reaches its budget, and sets the entity's deadline so that a later step continues it. Other work must be atomic,
-//! such as a workflow task completion or a reset. For that work, the number of items in the input is limited, and the
+//! such as a workflow task completion. For that work, the number of items in the input is limited, and the
 //! time taken is linear in the input. `docs/reference/limits.md` lists the limits for users.
 
 /// Maximum number of timers and activity timeouts that one wake handles.
@@ -17,6 +17,8 @@ pub const COMMANDS_MAX: usize = 51_200;
 /// 2,000 updates.
 pub const MESSAGES_MAX: usize = 4_000;
 
+/// Maximum number of events in one chunk of a staged run, unless it takes more to end a batch.
+pub const CHUNK_EVENTS_MAX: usize = 1_024;
 /// Maximum number of post-reset operations in one reset.
 pub const RESET_OPERATIONS_MAX: usize = 100;
 /// Maximum number of distinct paths in an activity options update mask. Each is applied to every matching activity.

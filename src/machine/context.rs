@@ -184,6 +184,10 @@ pub struct Limits {
     pub state_bytes_max: i64,
     /// Maximum size of one event batch, in bytes (`system.transactionSizeLimit`).
     pub transaction_bytes_max: i64,
+    /// Number of signal request ids, and of updates, that a run keeps in memory (`bristlecone.residentRequestIds`).
+    pub resident_ids_max: usize,
+    /// Number of events that a reset writes in one step (`bristlecone.resetChunkEvents`).
+    pub chunk_events_max: usize,
     /// History size in bytes at which continue-as-new is suggested (`limit.historySize.suggestContinueAsNew`).
     pub history_bytes_suggest: i64,
     /// Event count at which continue-as-new is suggested (`limit.historyCount.suggestContinueAsNew`).
@@ -345,18 +349,45 @@ impl Default for RetryDefaults {
     }
 }
 
+/// Temporal's default limit for a payload or a memo, in bytes.
+pub const PAYLOAD_BYTES_DEFAULT: usize = 2 << 20;
+/// The highest possible limit for a payload or a memo, in bytes. One step may have to write two copies.
+pub const PAYLOAD_BYTES_MAX: usize = 16 << 20;
+
+impl Limits {
+    /// Returns by how many bytes the limit for a payload or a memo exceeds its default.
+    pub fn extra_payload_bytes(&self) -> usize {
+        self.blob_bytes_max.max(self.memo_bytes_max).saturating_sub(PAYLOAD_BYTES_DEFAULT)
+    }
+
+    /// Raises the limits that a payload counts towards along with the payload limit, unless they have been changed.
+    pub fn follow_payload_limit(&mut self) {
+        // The half is for the buffered events that can share a batch with the payload.
+        let extra = i64::try_from(self.extra_payload_bytes() / 2 * 3).unwrap_or(0);
+        let defaults = Self::default();
+        if self.transaction_bytes_max == defaults.transaction_bytes_max {
+            self.transaction_bytes_max += extra;
+        }
+        if self.state_bytes_max == defaults.state_bytes_max {
+            self.state_bytes_max += extra;
+        }
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         const KIB: usize = 1024;
         const MIB: usize = 1024 * KIB;
         Self {
             id_bytes_max: 1000,
-            blob_bytes_max: 2 * MIB,
-            memo_bytes_max: 2 * MIB,
+            blob_bytes_max: PAYLOAD_BYTES_DEFAULT,
+            memo_bytes_max: PAYLOAD_BYTES_DEFAULT,
             history_bytes_max: 50 * MIB as i64,
             history_events_max: 51_200,
             state_bytes_max: 8 * MIB as i64,
             transaction_bytes_max: 4 * MIB as i64,
+            resident_ids_max: 10_000,
+            chunk_events_max: crate::budget::CHUNK_EVENTS_MAX,
             history_bytes_suggest: 4 * MIB as i64,
             history_events_suggest: 4_096,
             pending_activities_max: 2_000,

@@ -15,7 +15,7 @@ use bristlecone_proto::entity::input::Kind;
 
 use crate::activity::standalone;
 use crate::entity::draft::Draft;
-use crate::entity::{archival, delete, outbox, tasks, wake};
+use crate::entity::{archival, delete, outbox, staging, tasks, wake};
 use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
     terminate, time_skipping, update, workflow_task,
@@ -47,6 +47,7 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::PollUpdate(input) => update::poll(draft, input),
         Kind::UpdateWithStart(input) => update::update_with_start(draft, input),
         Kind::Reset(input) => reset::reset(draft, input),
+        Kind::Stage(input) => staging::stage(draft, input),
         Kind::PauseWorkflow(input) => pause::pause(draft, input),
         Kind::UnpauseWorkflow(input) => pause::unpause(draft, input),
         Kind::UpdateWorkflowOptions(input) => options::update_workflow_options(draft, input),

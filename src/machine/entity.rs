@@ -8,6 +8,7 @@ pub(crate) mod archival;
 pub(crate) mod batch;
 pub mod calls;
 pub(crate) mod check;
+pub mod cold;
 pub(crate) mod deadline;
 pub(crate) mod delete;
 pub(crate) mod draft;
@@ -18,6 +19,7 @@ pub(crate) mod permits;
 pub mod row;
 pub mod rows;
 pub(crate) mod soft_started;
+pub(crate) mod staging;
 pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;
@@ -41,6 +43,7 @@ use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::update::v1 as update;
 
 use crate::CompletionPages;
+use crate::entity::cold::ColdId;
 use crate::entity::rows::{Rows, Shared};
 use crate::schedule::Spec;
 use crate::time::{RealTime, UnixNanos};
@@ -56,6 +59,8 @@ pub struct Entity {
     pub record: Option<record::Entity>,
     /// Loaded runs by run id; see [`crate::entity::load::runs_needed`].
     pub runs: BTreeMap<String, Arc<Run>>,
+    /// The staged run, if it is loaded. It is not in `runs`, so no request finds it (`entity/staging.rs`).
+    pub staged: Option<Arc<Run>>,
     /// Outbox messages that are waiting for a reply, by sequence number.
     pub sends: Rows<u64, Send>,
     /// Stored replies to messages from other entities, used to deduplicate redeliveries.
@@ -123,10 +128,12 @@ pub struct Run {
     pub nexus_operations: Rows<i64, record::NexusOperation>,
     /// Buffered events, by arrival number. They have no event id yet.
     pub buffered: Rows<i64, HistoryEvent>,
-    /// Request ids of the signals that this run accepted, for deduplication and back-links.
+    /// Request ids of the signals that this run accepted, for deduplication and back-links. Excludes the cold ones.
     pub signal_requests: Rows<String, record::SignalRequest>,
-    /// Updates that are recorded in the history, by update id.
+    /// Updates that are recorded in the history, by update id. Excludes the cold ones.
     pub updates: Rows<String, record::Update>,
+    /// In memory only: the cold rows that have been looked up, or `None` for those that do not exist.
+    pub cold: Rows<ColdId, Option<record::Update>>,
     /// Completion callbacks that wait for an update or have finished, by number.
     pub callbacks: Rows<i64, record::Callback>,
     /// Scheduled event ids of the pending activities by activity id; derived from `activities`.
@@ -171,7 +178,7 @@ impl Entity {
     /// Creates an entity that has no stored state.
     pub fn new(id: EntityId) -> Self {
         let (sends, receipts, due_callbacks) = Default::default();
-        Self { id, record: None, runs: BTreeMap::new(), sends, receipts, due_callbacks, schedule: None }
+        Self { id, record: None, runs: BTreeMap::new(), staged: None, sends, receipts, due_callbacks, schedule: None }
     }
 
     /// Returns the current run, if it is loaded.
@@ -180,13 +187,27 @@ impl Entity {
         self.runs.get(&record.current_run_id).map(|run| &**run)
     }
 
+    /// Adds a run that was loaded from storage.
+    pub fn insert_run(&mut self, run: Run) {
+        if run.head.is_staged {
+            self.staged = Some(Arc::new(run));
+        } else {
+            self.runs.insert(run.id.clone(), Arc::new(run));
+        }
+    }
+
+    /// Returns a loaded run, even if it is staged.
+    pub fn any_run(&self, run_id: &str) -> Option<&Run> {
+        self.runs.get(run_id).or(self.staged.as_ref().filter(|run| run.id == run_id)).map(|run| &**run)
+    }
+
     /// Merges a step's changes into the entity's copy-on-write maps (see `entity/rows.rs`). Call it on
     /// [`crate::Step::next`] after dropping the previous version of the entity, so that nothing has to be copied.
     pub fn settle(&mut self) {
         self.sends.settle();
         self.receipts.settle();
         self.due_callbacks.settle();
-        for run in self.runs.values_mut() {
+        for run in self.runs.values_mut().chain(&mut self.staged) {
             if run.is_changed() {
                 Arc::make_mut(run).settle();
             }
@@ -271,6 +292,7 @@ impl Run {
             || self.buffered.is_changed()
             || self.signal_requests.is_changed()
             || self.updates.is_changed()
+            || self.cold.is_changed()
             || self.callbacks.is_changed()
             || self.activity_ids.is_changed()
             || self.timer_ids.is_changed()
@@ -287,6 +309,7 @@ impl Run {
         self.buffered.settle();
         self.signal_requests.settle();
         self.updates.settle();
+        self.cold.settle();
         self.callbacks.settle();
         self.activity_ids.settle();
         self.timer_ids.settle();

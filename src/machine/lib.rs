@@ -59,6 +59,7 @@ pub use entity::{Entity, Run, SoftStart};
 pub use schedule::visibility_record as schedule_visibility;
 pub use workflow::command::camel;
 pub use workflow::rebuild::rebuild;
+pub use workflow::reset::{abridge, not_at_boundary};
 pub use workflow::update::{UpdateEvent, UpdateStateChange};
 pub use workflow::workflow_task::pages::{CompletionPages, is_page};
 

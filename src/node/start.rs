@@ -103,10 +103,11 @@ async fn listen(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Re
     let internal = env.network.listen(&config.internal_listen.to_string()).await;
     let internal = internal.with_context(|| format!("cannot listen on {}", config.internal_listen))?;
     let internal_address = advertised(&config.internal_advertise, &internal.local_address());
-    let dynamic = Arc::new(match config.dynamic_config.clone() {
+    let dynamic = match config.dynamic_config.clone() {
         Some(path) => DynamicConfig::load(config.settings.clone(), path, &env.tasks).await?,
         None => DynamicConfig::fixed(config.settings.clone()),
-    });
+    };
+    let dynamic = Arc::new(dynamic.with_memory_limit(config.memory.limit)?);
     let server = PeerHandler::default();
     let joins = JoinHandler::new(server.clone());
     let node_tls = peer_tls::NodeTls::open(&config, &env, &peers).await?;
@@ -353,8 +354,10 @@ async fn open_log(
         }
         (None, None) => {
             // Half a segment must be able to hold the largest request, including the copies of its payload in the
-            // history and in the state.
-            LogOptions { segment_bytes: 32 << 20, spare_segments: 1, tail_bytes: 4 << 20, ..LogOptions::default() }
+            // history and in the state. A file may raise the payload limit at any time.
+            let is_raised = config.settings.core.extra_payload_bytes() > 0 || config.dynamic_config.is_some();
+            let segment_bytes = if is_raised { 64 << 20 } else { 32 << 20 };
+            LogOptions { segment_bytes, spare_segments: 1, tail_bytes: 4 << 20, ..LogOptions::default() }
         }
     };
     let dir = env.log_dir(config);

@@ -218,6 +218,8 @@ bugs! {
     RepairLowersVote,
     /// A repair copies the local rows of a diverged group, because their checksums are valid.
     RepairKeepsDivergedRows,
+    /// A staged reset is published once its reset point is staged, before all later events are reapplied.
+    ResetPublishedEarly,
     /// A Nexus start call that timed out is recorded as an asynchronous start.
     NexusTimeoutMeansStarted,
     /// A bootstrapping node takes a seed that does not respond for one that has no cluster.

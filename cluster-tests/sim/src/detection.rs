@@ -54,6 +54,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::HoldNotFenced | Bug::HeldShardAcceptsWrites => &["holds"],
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["repair"],
         Bug::CallsForgotten | Bug::CallbackTimeoutIgnored => &["callbacks"],
+        Bug::ResetPublishedEarly => &["staging"],
         Bug::NexusTimeoutMeansStarted => &["nexus"],
         Bug::WaiterGetsError => &["waiters"],
         Bug::ReadyWhileUnreachable => &["readiness"],

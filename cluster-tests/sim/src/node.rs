@@ -390,6 +390,9 @@ impl SimNode {
         let usual = NodeConfig::development(address(7233));
         let mut limits = usual.settings.core.clone();
         limits.id_bytes_max = super::tenants::ID_BYTES_MAX;
+        if options.tiny_runs {
+            (limits.chunk_events_max, limits.resident_ids_max) = (2, 3);
+        }
         // Short timeouts keep the scenarios with callbacks cheap.
         limits.callback_addresses = vec![CallbackAddress { pattern: "*.test".into(), insecure: true }];
         limits.callbacks.retry_ms_max = 4_000;

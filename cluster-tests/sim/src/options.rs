@@ -173,6 +173,8 @@ pub struct Options {
     pub upgrade: bool,
     /// Whether caches fit only a few task queues and deadlines, which forces eviction and reloading.
     pub small_caches: bool,
+    /// Whether a run of a few events counts as large, so that its reset is staged and its request ids are cold.
+    pub tiny_runs: bool,
     /// Size of a log segment, in KiB.
     pub segment_kib: u64,
     /// Interval between flushes of the state store.
@@ -235,6 +237,7 @@ impl Options {
             mixed: more.per_mille(300),
             upgrade: false,
             small_caches: seed % 4 == 3,
+            tiny_runs: false,
             segment_kib: if rng.per_mille(500) { 256 } else { 1024 },
             flush_interval: Duration::from_millis(rng.between(500..=15_000)),
             flush_log_kib: rng.between(16..=256),

@@ -107,6 +107,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
                 timers::track_readiness(&world);
                 if tick % 50 == 0 {
                     rows::check(&world);
+                    super::invariants::staging::check(&world);
                 }
             }
         }

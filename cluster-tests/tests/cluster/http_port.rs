@@ -118,7 +118,7 @@ async fn http2(client: &TlsClient, address: &str, path: &str, body: &'static str
 }
 
 /// Sends a request in plaintext, and reads until the server closes the connection.
-async fn exchange(address: &str, request: &str) -> anyhow::Result<String> {
+pub async fn exchange(address: &str, request: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(request.as_bytes()).await?;
     let mut response = String::new();

@@ -30,6 +30,7 @@ mod growth;
 mod health;
 mod http_port;
 mod isolation;
+mod large_runs;
 mod listeners;
 mod long_polls;
 mod memory;

@@ -176,6 +176,13 @@ impl Frontend {
         self.dynamic().for_namespace(namespace)
     }
 
+    /// Returns by how many bytes a request may exceed its default limit, because a payload limit is raised. A request's
+    /// namespace is not known until it has been read, so this is the same for all.
+    pub fn extra_request_bytes(&self) -> usize {
+        let extra = self.dynamic().extra_payload_bytes();
+        if extra > 0 && self.meta().has_feature(bristlecone_proto::Feature::LargeRuns) { extra } else { 0 }
+    }
+
     /// Returns a random UUID.
     pub fn new_id(&self) -> String {
         routing::new_id(&*self.backends().entropy)

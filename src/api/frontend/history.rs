@@ -18,7 +18,11 @@
 //! concatenating encoded histories yields one history with all their events.
 //!
 //! The page tokens that workers receive with their tasks have `running: false`. A read with such a token stops at the
-//! last event and the virtual events that the token records, regardless of what has happened to the run since.
+//! last event and the virtual events that the token records, regardless of what has happened to the run since. Each
+//! further page restarts the timeout of the worker's task, so that a long history can be replayed.
+//!
+//! Unless a page size is requested or configured, a worker's pages, and those of a history above Temporal's default
+//! limit, are filled by size instead of holding 256 events.
 
 mod legacy_close;
 
@@ -28,7 +32,7 @@ use std::time::Duration;
 use bristlecone_base::config::Settings;
 use bristlecone_base::token::{BadToken, Tokens};
 use bristlecone_machine::reply;
-use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, HistoryPageToken};
+use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, HistoryPageToken, TaskPaging};
 use bristlecone_proto::node::EventPage;
 use bristlecone_proto::temporal::api::common::v1::{DataBlob, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::{EncodingType, HistoryEventFilterType};
@@ -41,6 +45,10 @@ use super::{Call, Frontend, Result, errors};
 
 /// Maximum number of events per page. A page always has at least one whole batch, even if that is larger.
 const PAGE_EVENTS_MAX: u32 = 256;
+/// The same for a page that is filled by size. It bounds the memory that a client needs to decode the page.
+const SIZED_PAGE_EVENTS_MAX: u32 = 16_384;
+/// Temporal's default limit for the events of a history.
+const LONG_HISTORY_EVENTS: i64 = 51_200;
 
 /// Has the wire format of `GetWorkflowExecutionHistoryResponse` and `GetWorkflowExecutionHistoryReverseResponse`, but
 /// holds events that are already encoded.
@@ -140,11 +148,17 @@ impl HistoryRead {
         if let Some(first) = token.take_if(|token| is_first_page(token)).filter(|first| !first.run_id.is_empty()) {
             execution.run_id = first.run_id;
         }
-        let page_events = u32::try_from(page_size).ok().filter(|size| *size > 0);
+        let requested = u32::try_from(page_size).ok().filter(|size| *size > 0);
+        let mut page_events = requested.unwrap_or(settings.frontend.history_page_default).clamp(1, PAGE_EVENTS_MAX);
+        let is_long =
+            token.as_ref().is_some_and(|token| token.is_for_worker || token.end_event_id > LONG_HISTORY_EVENTS);
+        if is_long && requested.is_none() && page_events == PAGE_EVENTS_MAX {
+            page_events = SIZED_PAGE_EVENTS_MAX;
+        }
         Ok(Self {
             entity,
             execution,
-            page_events: page_events.unwrap_or(settings.frontend.history_page_default).clamp(1, PAGE_EVENTS_MAX),
+            page_events,
             token,
             filter: HistoryEventFilterType::AllEvent,
             wait: false,
@@ -234,6 +248,13 @@ impl HistoryRead {
         let mut batches = page.batches;
         if page.next_event_id != 0 && page.next_event_id < token.end_event_id {
             token.next_event_id = page.next_event_id;
+            if token.task_started_time.is_some() {
+                let paging =
+                    TaskPaging { task_started_time: token.task_started_time, next_event_id: page.next_event_id };
+                let head = HistoryHead { paging: Some(paging), ..head_of(&token) };
+                // If this fails, the task only keeps its earlier deadline.
+                drop(source.end(&self.entity, head, None, call.work_deadline()).await);
+            }
             return Ok(Page { batches, next: Some(token) });
         }
         token.next_event_id = token.end_event_id;

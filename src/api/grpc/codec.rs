@@ -30,7 +30,7 @@ use tonic::metadata::MetadataValue;
 use super::status;
 use crate::frontend::encoded::EncodedResponse;
 
-/// Maximum size of a request in bytes, both before and after decompression.
+/// Maximum size of a request in bytes, both before and after decompression, unless a payload limit is raised.
 pub(super) const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// Size of a gRPC message's prefix: a compression flag and a big-endian length.
 pub(super) const PREFIX_BYTES: usize = 5;

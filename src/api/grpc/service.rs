@@ -121,7 +121,8 @@ impl ApiService {
     /// Reads the request of an admitted call, passes it to the frontend, and builds the response.
     async fn exchange(&self, call: AdmittedCall, request: http::Request<Body>) -> http::Response<Body> {
         let (head, body) = request.into_parts();
-        let (client, bytes_max) = (head.extensions.get::<Client>().cloned(), request_bytes_max(call.is_guest()));
+        let client = head.extensions.get::<Client>().cloned();
+        let bytes_max = request_bytes_max(call.is_guest(), self.frontend.extra_request_bytes());
         let headers = codec::needed_headers(&head.headers);
         drop(head);
         let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
@@ -157,7 +158,7 @@ impl ApiService {
         let client = request.extensions().get::<Client>().cloned();
         let sender = Sender::of(request.extensions().get::<Arc<Caller>>().map(Arc::as_ref));
         let (budget, connection) = (self.frontend.memory(), client.as_ref().map_or(Tenant::NONE, Client::tenant));
-        let bytes_max = request_bytes_max(sender == Sender::Guest).min(OTHER_REQUEST_BYTES_MAX);
+        let bytes_max = request_bytes_max(sender == Sender::Guest, 0).min(OTHER_REQUEST_BYTES_MAX);
         // Only reflection takes several messages. It needs a role, and accepts no compression.
         let request =
             if is_reflection { request } else { upload::receive_plain(&self.uploads, request, bytes_max).await? };
@@ -229,9 +230,9 @@ fn until_sent(mut response: http::Response<Body>, charge: Charge, running: Optio
     response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(|data| unsent.tie(data)))))
 }
 
-/// Returns the maximum size in bytes of a request to Temporal's API.
-pub(crate) fn request_bytes_max(is_guest: bool) -> usize {
-    if is_guest { GUEST_REQUEST_BYTES_MAX } else { codec::REQUEST_BYTES_MAX }
+/// Returns the maximum size in bytes of a request to Temporal's API, given what raised payload limits add.
+pub(crate) fn request_bytes_max(is_guest: bool, extra_bytes: usize) -> usize {
+    if is_guest { GUEST_REQUEST_BYTES_MAX } else { codec::REQUEST_BYTES_MAX + extra_bytes }
 }
 
 /// Charges the response to a unary call of an auxiliary service, which its client may leave unread.

@@ -14,7 +14,7 @@ use crate::auth::Caller;
 use crate::connection::{Client, STREAM_BYTES, Uploads};
 
 /// Reads a body that holds one gRPC message. A truncated or oversized message is returned as far as it was read,
-/// and the decoder rejects it. `bytes_max` sets a lower limit than the decoder's.
+/// and the decoder rejects it. A `bytes_max` below the default limit for requests is enforced here.
 ///
 /// # Errors
 /// `RESOURCE_EXHAUSTED` if memory is short or the upload was evicted, `INVALID_ARGUMENT` if the body holds more
@@ -35,7 +35,7 @@ pub(super) async fn receive(
             && let Some([_, length @ ..]) = buffer.first_chunk::<PREFIX_BYTES>()
         {
             let length = u32::from_be_bytes(*length) as usize;
-            if length > REQUEST_BYTES_MAX {
+            if length > REQUEST_BYTES_MAX.max(bytes_max) {
                 break;
             }
             if length > bytes_max {

@@ -116,13 +116,18 @@ impl Api {
             return Err(invalid_argument(format!("invalid grpc-timeout: {timeout:.32}")));
         }
         let admission = endpoint.admit(&self.frontend, &metadata, Origin::of(&forwarded, extensions)).await;
-        admission.run(|call| request.exchange(call, transfer)).await
+        admission.run(|call| request.exchange(call, transfer, self.frontend.extra_request_bytes())).await
     }
 }
 
 impl Request<'_> {
-    async fn exchange(&self, call: AdmittedCall, transfer: &mut Transfer) -> Result<Bytes> {
-        let bytes_max = request_bytes_max(call.is_guest()).min(if self.is_form { FORM_BYTES_MAX } else { usize::MAX });
+    async fn exchange(&self, call: AdmittedCall, transfer: &mut Transfer, extra_bytes: usize) -> Result<Bytes> {
+        // JSON has payloads in Base64.
+        let bytes_max = request_bytes_max(call.is_guest(), extra_bytes / 3 * 4).min(if self.is_form {
+            FORM_BYTES_MAX
+        } else {
+            usize::MAX
+        });
         let body = transfer.read_json(bytes_max, Sender::of(call.caller())).await?;
         // Besides the body and its encoding, there are two copies of the value that is being converted.
         let scratch = memory::scratch(4 * body.len())?;

@@ -37,6 +37,7 @@ struct Exchange<'a> {
     transfer: &'a mut Transfer,
     call: &'a Call,
     method: &'static str,
+    body_bytes_max: usize,
     /// The namespace's metrics and the endpoint's name. Set once they are known to exist.
     labels: Option<(Arc<Namespace>, String)>,
 }
@@ -55,7 +56,8 @@ pub(super) async fn handle(frontend: &Frontend, head: &Parts, transfer: &mut Tra
     let timeout = server::request_timeout(&head.headers);
     let metadata = CallMetadata { timeout: timeout.clone().ok().flatten(), ..CallMetadata::default() };
     let call = Call::new(&metadata, tokio::time::Instant::now());
-    let mut exchange = Exchange { head, transfer, call: &call, method, labels: None };
+    let body_bytes_max = BODY_BYTES_MAX + frontend.extra_request_bytes();
+    let mut exchange = Exchange { head, transfer, call: &call, method, body_bytes_max, labels: None };
     let work = async {
         let route = route.ok_or_else(|| bad_request("invalid URL"))?;
         let origin = Origin::of(&head.headers, &head.extensions);
@@ -130,10 +132,12 @@ impl Exchange<'_> {
     /// the limit.
     async fn read(&mut self, caller: &NexusCall, too_large: &str, factor: usize) -> NexusResult<Bytes> {
         let body =
-            self.transfer.read(BODY_BYTES_MAX, Sender::of(caller.caller())).await.map_err(|error| match error {
-                UploadError::TooLarge => bad_request(too_large),
-                UploadError::Rejected(rejection) => HandlerError::concealing(&rejection),
-            })?;
+            self.transfer.read(self.body_bytes_max, Sender::of(caller.caller())).await.map_err(
+                |error| match error {
+                    UploadError::TooLarge => bad_request(too_large),
+                    UploadError::Rejected(rejection) => HandlerError::concealing(&rejection),
+                },
+            )?;
         memory::charge_request(body.len() * factor, REQUEST_EXTRA_BYTES)
             .map_err(|exhausted| HandlerError::concealing(&exhausted.into()))?;
         caller.confirm().await?;

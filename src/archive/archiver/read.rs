@@ -106,19 +106,21 @@ pub(super) fn due_runs(
     Ok((runs, rest))
 }
 
-/// Reads a run's event batches, with the id of the last one. Returns `None` if the run is no longer due, which means
-/// that it was deleted.
+/// Reads about `bytes` of a run's event batches from the id `first` on, with the id of the last one. Returns `None` if
+/// the run is no longer due, which means that it was deleted.
 pub(super) fn history(
     store: &dyn StateStore,
     namespace_id: &str,
     run: &DueRun,
+    first: i64,
+    bytes: usize,
 ) -> Result<Option<(Vec<Bytes>, i64)>, Error> {
     let view = store.view();
     if !is_due(&*view, namespace_id, run)? {
         return Ok(None);
     }
-    let all = Limit { rows: usize::MAX, bytes: usize::MAX };
-    let rows = view.page(&keys::history_rows(run.slot, &run.run_id), Direction::Forward, all)?.rows;
+    let range = keys::history_from(run.slot, &run.run_id, first);
+    let rows = view.page(&range, Direction::Forward, Limit { rows: usize::MAX, bytes })?.rows;
     let last_batch_id = match rows.last().map(|(key, _)| Key::parse(key)) {
         Some(Ok((_, Key::History { first_event, .. }))) => first_event,
         _ => 0,

@@ -16,6 +16,7 @@ use bristlecone_engine::shard::{CallError, Floors, Shard};
 use bristlecone_machine::ArchiveParts;
 use bristlecone_objects as objects;
 use bristlecone_objects::{BlobUri, OBJECT_BYTES_MAX};
+use bristlecone_proto::Feature;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{Archived, EntityId, Input, input};
 use bristlecone_proto::record::{Namespace, Visibility};
@@ -26,7 +27,7 @@ use tokio::time::Instant;
 
 use super::Archiver;
 use super::read::{self, Closed, DueRun};
-use crate::{Archive, HistoryLocation, Record};
+use crate::{Archive, HistoryLocation, HistoryUpload, Record};
 
 /// Concurrent history uploads. With 50 ms for each, one shard archives up to 640 runs of a namespace per second.
 const UPLOADS_MAX: usize = 32;
@@ -34,6 +35,8 @@ const UPLOADS_MAX: usize = 32;
 const REPORTS_MAX: usize = 64;
 /// A batch of visibility records ends at the first one that takes it to this size.
 const RECORDS_BYTES: usize = 512 << 10;
+/// A history of more than twice this size is uploaded in parts of about this size, which bounds the memory for it.
+const PART_BYTES: usize = 8 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outcome of a round for its runs.
@@ -117,39 +120,56 @@ impl<'a> Round<'a> {
     }
 
     async fn upload_history(&self, archive: &Archive, candidate: Candidate) -> Option<Candidate> {
-        let identity = candidate.identity();
+        let mut upload = HistoryUpload::new(candidate.identity());
         let Candidate { run, mut closed } = candidate;
-        let _memory = self.archiver.reserve(&self.namespace.history_archival_uri, closed.history_bytes).await;
+        let has_parts =
+            closed.history_bytes > 2 * PART_BYTES && self.archiver.ctx.metadata.view().has_feature(Feature::LargeRuns);
+        let part_bytes = if has_parts { PART_BYTES } else { usize::MAX };
+        while !self.upload_part(archive, (&run, &closed), &mut upload, part_bytes).await? {}
+        (closed.archived.history, closed.is_uploaded) = (true, true);
+        Some(Candidate { run, closed })
+    }
+
+    /// Uploads about `bytes` more of a history. Returns whether that was all, or `None` if the upload has ended early.
+    async fn upload_part(
+        &self,
+        archive: &Archive,
+        (run, closed): (&DueRun, &Closed),
+        upload: &mut HistoryUpload,
+        bytes: usize,
+    ) -> Option<bool> {
+        let held_bytes = closed.history_bytes.min(bytes);
+        let _memory = self.archiver.reserve(&self.namespace.history_archival_uri, held_bytes).await;
         if self.is_delayed() {
-            self.delay(&run, "");
+            self.delay(run, "");
             return None;
         }
-        let (namespace_id, owned) = (self.namespace.id.clone(), run.clone());
-        let read = self.archiver.read(move |store| read::history(store, &namespace_id, &owned)).await;
+        let (namespace_id, owned, first) = (self.namespace.id.clone(), run.clone(), upload.next_event_id());
+        let read = self.archiver.read(move |store| read::history(store, &namespace_id, &owned, first, bytes)).await;
         // A run that was deleted meanwhile needs nothing more.
-        let (batches, last_batch_id) = read.inspect_err(|error| self.delay(&run, error)).ok()??;
-        if last_batch_id != closed.last_batch_id {
-            self.block(&run, "the end of its history is missing");
+        let (batches, last_batch_id) = read.inspect_err(|error| self.delay(run, error)).ok()??;
+        let is_last = last_batch_id == closed.last_batch_id;
+        if !is_last && (batches.is_empty() || bytes == usize::MAX) {
+            self.block(run, "the end of its history is missing");
             return None;
         }
-        match archive.write_history(identity, batches).await {
+        match archive.write_part(upload, batches, is_last).await {
             Ok(bytes) => self.count("archival_bytes", bytes),
             Err(_) if planted!(FailedUploadIgnored) => {}
             Err(crate::Error::Store(error @ objects::Error::TooLarge(_))) => {
-                self.block(&run, error);
+                self.block(run, error);
                 return None;
             }
-            Err(crate::Error::Store(error)) if closed.history_bytes as u64 <= OBJECT_BYTES_MAX => {
-                self.delay(&run, error);
+            Err(crate::Error::Store(error)) if held_bytes as u64 <= OBJECT_BYTES_MAX => {
+                self.delay(run, error);
                 return None;
             }
             Err(error) => {
-                self.block(&run, error);
+                self.block(run, error);
                 return None;
             }
         }
-        (closed.archived.history, closed.is_uploaded) = (true, true);
-        Some(Candidate { run, closed })
+        Some(is_last)
     }
 
     async fn upload_records(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {

@@ -3,6 +3,7 @@
 use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
 use serde_json::{Value, json};
 
+pub(super) use self::{number as chunk_events, number as payload_bytes};
 pub(super) use super::outbound::display::{breaker, networks, path};
 
 pub(super) fn number(value: &impl ToString) -> String {

@@ -4,7 +4,8 @@ use std::str::FromStr;
 
 use crate::duration::parse_duration;
 use anyhow::{Context, anyhow};
-use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
+use bristlecone_machine::budget::CHUNK_EVENTS_MAX;
+use bristlecone_machine::context::{CallbackAddress, PAYLOAD_BYTES_MAX, RetryDefaults};
 use bristlecone_machine::nexus;
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value};
@@ -161,16 +162,20 @@ macro_rules! keys {
 keys! {
     /// Maximum length of an id, name or type, in bytes.
     "limit.maxIDLength": Cluster, number, core.id_bytes_max;
-    /// Maximum size of a payload, in bytes.
-    "limit.blobSize.error": Namespace, number, core.blob_bytes_max;
-    /// Maximum size of a memo, in bytes.
-    "limit.memoSize.error": Namespace, number, core.memo_bytes_max;
+    /// Maximum size of a payload, in bytes. At most 16 MiB, which needs a memory limit of 1 GiB.
+    "limit.blobSize.error": Namespace, payload_bytes, core.blob_bytes_max;
+    /// Maximum size of a memo, in bytes. At most 16 MiB, like a payload.
+    "limit.memoSize.error": Namespace, payload_bytes, core.memo_bytes_max;
     /// Maximum size of a run's history, in bytes.
     "limit.historySize.error": Namespace, number, core.history_bytes_max;
     /// Maximum number of events in a run's history.
     "limit.historyCount.error": Namespace, number, core.history_events_max;
     /// Maximum size of a run's mutable state, including memo and search attributes, in bytes.
     "limit.mutableStateSize.error": Cluster, number, core.state_bytes_max;
+    /// Signal request ids, and updates, that a run keeps in memory. Further ones are read from disk when needed.
+    "bristlecone.residentRequestIds": Cluster, number, core.resident_ids_max;
+    /// Events that a large reset writes in one step, from 1 to 1024.
+    "bristlecone.resetChunkEvents": Cluster, chunk_events, core.chunk_events_max;
     /// Quota of the bytes that a namespace stores, before replication and compression.
     "bristlecone.maxStoredBytes": Namespace, number, quotas.stored_bytes_max;
     /// Quota of a namespace's open workflows, standalone activities and standalone Nexus operations.
@@ -536,6 +541,22 @@ keys! {
 pub(super) fn number<N: TryFrom<u64>>(limit: &mut N, value: &Value) -> anyhow::Result<()> {
     let given = value.as_u64().ok_or_else(|| anyhow!("{value} is not a whole number"))?;
     *limit = N::try_from(given).map_err(|_| anyhow!("{given} is too large"))?;
+    Ok(())
+}
+
+fn payload_bytes(limit: &mut usize, value: &Value) -> anyhow::Result<()> {
+    let mut bytes: usize = 0;
+    number(&mut bytes, value)?;
+    anyhow::ensure!(bytes <= PAYLOAD_BYTES_MAX, "{bytes} is above the maximum of {PAYLOAD_BYTES_MAX} (16 MiB)");
+    *limit = bytes;
+    Ok(())
+}
+
+fn chunk_events(limit: &mut usize, value: &Value) -> anyhow::Result<()> {
+    let mut events: usize = 0;
+    number(&mut events, value)?;
+    anyhow::ensure!((1..=CHUNK_EVENTS_MAX).contains(&events), "{events} is not from 1 to {CHUNK_EVENTS_MAX}");
+    *limit = events;
     Ok(())
 }
 

@@ -29,7 +29,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::context::QueueLevels;
+use bristlecone_machine::context::{PAYLOAD_BYTES_DEFAULT, QueueLevels};
 use bristlecone_machine::{Limits, Usage};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
@@ -48,6 +48,7 @@ pub use self::overrides::Override;
 pub use self::problem::{Problem, Severity};
 pub use self::protocol::ProtocolSettings;
 pub use self::read::read_file;
+use crate::memory::Plan;
 pub use reload::{HUNG_READS_MAX, LOAD_TIMEOUT, is_special, read_with_timeout};
 
 /// All dynamic settings, as they apply to the cluster, one namespace or one task queue.
@@ -365,6 +366,8 @@ pub struct DynamicConfig {
     file: Option<reload::Source>,
     current: RwLock<Arc<Snapshot>>,
     reload_requested: Notify,
+    /// The node's memory limit in bytes, which bounds the payload limits.
+    memory_limit: usize,
 }
 
 /// The settings that result from one version of the file.
@@ -372,6 +375,8 @@ pub struct DynamicConfig {
 struct Snapshot {
     /// Number of warnings about the file.
     warnings: usize,
+    /// The highest [`Limits::extra_payload_bytes`] of any namespace.
+    extra_payload_bytes: usize,
     global: Arc<Settings>,
     namespaces: HashMap<String, Arc<Settings>>,
     queues: QueueEntries,
@@ -386,7 +391,21 @@ impl DynamicConfig {
     /// Creates a configuration without a file, which never changes.
     pub fn fixed(base: Settings) -> Self {
         let current = RwLock::new(Arc::new(build_snapshot(&base, &File::default())));
-        Self { base, file: None, current, reload_requested: Notify::new() }
+        Self { base, file: None, current, reload_requested: Notify::new(), memory_limit: usize::MAX }
+    }
+
+    /// Checks the settings against a node's memory limit, and makes reloads check them too.
+    ///
+    /// # Errors
+    /// A payload limit needs more memory.
+    pub fn with_memory_limit(self, memory_limit: usize) -> anyhow::Result<Self> {
+        self.current.read().check_memory(memory_limit)?;
+        Ok(Self { memory_limit, ..self })
+    }
+
+    /// Returns by how many bytes the highest payload limit of any namespace exceeds the default.
+    pub fn extra_payload_bytes(&self) -> usize {
+        self.current.read().extra_payload_bytes
     }
 
     /// Returns the cluster-wide settings.
@@ -426,13 +445,30 @@ impl DynamicConfig {
         Duration::from_millis(self.for_task_queue(namespace, queue, task_type).frontend.poll_ms.unsigned_abs())
     }
 
-    fn install(&self, file: &File) {
+    fn install(&self, file: &File) -> anyhow::Result<()> {
         let next = Arc::new(build_snapshot(&self.base, file));
+        next.check_memory(self.memory_limit)?;
         // Compare and free the old settings outside the lock, because every request takes it.
         let previous = std::mem::replace(&mut *self.current.write(), Arc::clone(&next));
         if previous != next {
             tracing::info!("the dynamic configuration has changed");
         }
+        Ok(())
+    }
+}
+
+impl Snapshot {
+    fn check_memory(&self, memory_limit: usize) -> anyhow::Result<()> {
+        let needed = Plan::limit_for_payloads(self.extra_payload_bytes);
+        anyhow::ensure!(
+            needed <= memory_limit,
+            "limit.blobSize.error or limit.memoSize.error is {} bytes, which needs a memory limit of {} MiB instead of \
+             {} MiB; lower it, or raise --memory-limit",
+            PAYLOAD_BYTES_DEFAULT + self.extra_payload_bytes,
+            needed.div_ceil(1 << 20),
+            memory_limit >> 20,
+        );
+        Ok(())
     }
 }
 
@@ -470,12 +506,16 @@ fn build_snapshot(base: &Settings, file: &File) -> Snapshot {
             entry.set(&mut settings);
         }
         set_queue_levels(&mut settings, Some(name), &queues);
+        settings.core.follow_payload_limit();
         (name.to_owned(), Arc::new(settings))
     };
-    let namespaces = by_namespace.into_iter().map(of_namespace).collect();
+    let namespaces: HashMap<_, _> = by_namespace.into_iter().map(of_namespace).collect();
+    global.core.follow_payload_limit();
+    let of_namespaces = namespaces.values().map(|settings| settings.core.extra_payload_bytes());
+    let extra_payload_bytes = of_namespaces.fold(global.core.extra_payload_bytes(), usize::max);
     set_queue_levels(&mut global, None, &queues);
     let warnings = file.problems.iter().filter(|problem| problem.severity == Severity::Warning).count();
-    Snapshot { warnings, global: Arc::new(global), namespaces, queues, destinations }
+    Snapshot { warnings, extra_payload_bytes, global: Arc::new(global), namespaces, queues, destinations }
 }
 
 /// Copies the per-queue priority levels into `settings`, because the state machine sees only its namespace's limits.
@@ -503,7 +543,7 @@ mod tests {
         let mut base = Settings::default();
         base.core.callbacks_max = 7;
         let dynamic = DynamicConfig::fixed(base);
-        dynamic.install(&file::parse(text));
+        dynamic.install(&file::parse(text)).expect("it fits");
         dynamic
     }
 

@@ -60,7 +60,7 @@ impl DynamicConfig {
         let current = RwLock::new(Arc::new(build_snapshot(&base, &parse(&path, &text)?)));
         // A pipe, such as a shell's `<(command)`, can be read only once.
         let file = (!is_special(&path)).then(|| Source { path, initial: Ok(text.into()) });
-        Ok(Self { base, file, current, reload_requested: Notify::new() })
+        Ok(Self { base, file, current, reload_requested: Notify::new(), memory_limit: usize::MAX })
     }
 
     /// Requests an immediate reload, which does not wait for the file's content to be stable.
@@ -106,8 +106,7 @@ impl DynamicConfig {
 
     fn reload(&self, path: &Path, content: Content) -> anyhow::Result<()> {
         let text = content.map_err(anyhow::Error::msg).with_context(|| format!("cannot read {}", path.display()))?;
-        self.install(&parse(path, &text)?);
-        Ok(())
+        self.install(&parse(path, &text)?)
     }
 }
 

@@ -65,6 +65,12 @@ impl Plan {
         if limit < LIMIT_MIN { Err(LimitTooSmall(limit)) } else { Ok(Self::divide(limit)) }
     }
 
+    /// Returns the lowest memory limit under which the largest request still fits into its accounts, if the payload
+    /// limit is `extra_bytes` above its default. It grows from 256 MiB for 2 MiB payloads to 1 GiB for 16 MiB.
+    pub fn limit_for_payloads(extra_bytes: usize) -> usize {
+        LIMIT_MIN + extra_bytes / 14 * 768
+    }
+
     /// Returns the plan for a mostly idle development server: small storage caches and generous accounts.
     pub fn development() -> Self {
         Self { store: 32 * MIB, ..Self::divide(DEVELOPMENT_LIMIT) }
@@ -146,10 +152,12 @@ mod tests {
     fn the_smallest_limit_admits_the_largest_request() {
         let rejected = Plan::of(LIMIT_MIN - MIB).expect_err("too small").to_string();
         assert_eq!(rejected, "a memory limit of 255 MiB is too small: a node needs at least 256 MiB");
-        let budget = Budget::new(Plan::of(LIMIT_MIN).expect("enough"));
-        for (account, copies) in [(&budget.uploads, 1), (&budget.requests, 4), (&budget.responses, 2)] {
-            let bytes = copies * (4 * MIB + (32 << 10));
-            account.try_charge(Tenant::of("n"), bytes, Priority::Start).map(drop).expect("it fits");
+        for extra in [0, 2 * MIB, 14 * MIB] {
+            let budget = Budget::new(Plan::of(Plan::limit_for_payloads(extra)).expect("enough"));
+            for (account, copies) in [(&budget.uploads, 1), (&budget.requests, 4), (&budget.responses, 2)] {
+                let bytes = copies * (4 * MIB + extra + (32 << 10));
+                account.try_charge(Tenant::of("n"), bytes, Priority::Start).map(drop).expect("it fits");
+            }
         }
     }
 }

@@ -33,7 +33,8 @@ pub use error::{CallError, ErrorType, HandlerError, Malformed, OperationError};
 
 /// The callback URL of an operation whose completion is delivered inside the cluster, without HTTP.
 pub const SYSTEM_CALLBACK_URL: &str = "temporal://system";
-/// Maximum size of the body of a request or response, in bytes. Temporal's `MaxNexusAPIRequestBodyBytes`.
+/// Maximum size of the body of a request or response, in bytes, unless a payload limit is raised. Temporal's
+/// `MaxNexusAPIRequestBodyBytes`.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
 
 /// A handler's response to a start or cancel request that it has processed.

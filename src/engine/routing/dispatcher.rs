@@ -76,6 +76,11 @@ impl TaskDispatcher {
         Self { router, history, queues, tokens, dynamic, entropy, tasks }
     }
 
+    /// Returns the node's dynamic configuration.
+    pub(super) fn dynamic(&self) -> &DynamicConfig {
+        &self.dynamic
+    }
+
     /// Waits for a workflow or query task. Returns `None` if none arrives before the deadline. Dropping the future
     /// cancels the poll.
     ///
@@ -345,8 +350,9 @@ impl TaskDispatcher {
         let events_max = self.dynamic.for_namespace(&entity.namespace).frontend.workflow_task_page_max;
         let page = (delivery.events.unwrap_or_default(), events_max);
         let events = (started.first_event_id, started.next_event_id);
+        let started_time = token.started_event.as_ref().and_then(|event| event.event_time);
         let (history, next_page_token) = self
-            .first_page(entity, &token.run_id, events, page, started.virtual_events)
+            .first_page(entity, &token.run_id, events, page, (started.virtual_events, started_time))
             .inspect_err(|rejection| self.quarantine(entity, &rejection.message))?;
         Ok(PollWorkflowTaskQueueResponse {
             task_token: self.tokens.seal(&token),
@@ -391,7 +397,7 @@ impl TaskDispatcher {
             self.dynamic.for_namespace(&namespace.name).frontend.query_task_page_max,
         );
         let (history, next_page_token) =
-            self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
+            self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, (Vec::new(), None))?;
         Ok(PollWorkflowTaskQueueResponse {
             task_token: self.tokens.seal(&token),
             workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: delivery.run_id }),
@@ -415,7 +421,7 @@ impl TaskDispatcher {
         run_id: &str,
         (first, end): (i64, i64),
         (mut page, events_max): (EventPage, u32),
-        virtual_events: Vec<HistoryEvent>,
+        (virtual_events, task_started_time): (Vec<HistoryEvent>, Option<prost_types::Timestamp>),
     ) -> Result<(History, Bytes)> {
         let mut events = Vec::new();
         for batch in page.batches {
@@ -440,6 +446,8 @@ impl TaskDispatcher {
             workflow_id: entity.encoded_id.clone(),
             virtual_events,
             archived_close_time: None,
+            is_for_worker: true,
+            task_started_time,
         };
         Ok((History { events }, self.tokens.seal(&token)))
     }

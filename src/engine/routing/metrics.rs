@@ -141,6 +141,7 @@ fn operation_of(kind: &Kind) -> (&'static str, &'static str) {
         | Kind::PersistTaskStart(_)
         | Kind::PurgeRun(_)
         | Kind::PurgeEntity(_)
+        | Kind::Stage(_)
         | Kind::Release(_)
         | Kind::Quarantine(_)
         | Kind::Archived(_)

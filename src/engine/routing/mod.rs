@@ -25,6 +25,7 @@ mod namespace_data;
 mod nexus;
 mod principal;
 mod requests;
+mod reset;
 pub mod router;
 mod shard_sender;
 mod store;

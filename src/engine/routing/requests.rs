@@ -89,6 +89,7 @@ entity_requests! {
     Query(api::QueryWorkflowRequest) -> Query(api::QueryWorkflowResponse);
     ReadFastForward(api::PollWorkflowExecutionTimeSkippingRequest) -> FastForward(entity::FastForwardState);
     Reset(entity::Reset) -> Reset(api::ResetWorkflowExecutionResponse);
+    Stage(entity::Stage) -> Staged(entity::StageProgress);
     ResetSticky(api::ResetStickyTaskQueueRequest);
     PauseWorkflow(api::PauseWorkflowExecutionRequest);
     UnpauseWorkflow(api::UnpauseWorkflowExecutionRequest);

@@ -159,13 +159,17 @@ impl Router {
     }
 
     fn wrap(&self, input: input::Kind) -> Ask {
-        let origin = match self.batch_job {
+        Ask::Input(Box::new(Input { kind: Some(input), origin: self.origin() }))
+    }
+
+    /// Returns the batch job or the client on whose behalf the current call is made.
+    pub(super) fn origin(&self) -> Option<Origin> {
+        match self.batch_job {
             0 => {
                 super::principal::current().map(|principal| Origin { principal: Some(principal), ..Origin::default() })
             }
             batch_job => Some(Origin { batch_job, ..Origin::default() }),
-        };
-        Ask::Input(Box::new(Input { kind: Some(input), origin }))
+        }
     }
 
     /// Routes a request to its entity, with retries.

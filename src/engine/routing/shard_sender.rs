@@ -12,8 +12,9 @@ use futures::future::BoxFuture;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::reset::Resetter;
 use super::router::Ask;
-use super::{HistoryClient, Result, Router, TaskDispatcher, WorkflowClient};
+use super::{HistoryClient, Result, Router, TaskDispatcher};
 use crate::shard::ClusterClient;
 
 /// The routing layer's implementation of [`ClusterClient`].
@@ -21,7 +22,6 @@ use crate::shard::ClusterClient;
 pub struct ShardSender {
     router: Router,
     history: HistoryClient,
-    workflows: WorkflowClient,
     dispatcher: TaskDispatcher,
 }
 
@@ -52,15 +52,18 @@ impl ClusterClient for ShardSender {
 impl ShardSender {
     /// Creates the sender that all shards of a node share.
     pub fn new(router: Router, history: HistoryClient, dispatcher: TaskDispatcher) -> Arc<Self> {
-        let workflows = WorkflowClient::new(router.clone(), history.clone());
-        Arc::new(Self { router, history, workflows, dispatcher })
+        Arc::new(Self { router, history, dispatcher })
     }
 
-    async fn deliver_input(&self, entity: &EntityId, mut input: Input, deadline: Instant) -> Result<Reply> {
-        if let Some(input::Kind::Reset(reset)) = &mut input.kind
-            && let Err(rejection) = self.workflows.read_histories(entity, reset, deadline).await
-        {
-            return if reply::is_transient(&rejection) { Err(rejection) } else { Ok(reply::rejected(rejection)) };
+    async fn deliver_input(&self, entity: &EntityId, input: Input, deadline: Instant) -> Result<Reply> {
+        if let Some(input::Kind::Reset(reset)) = &input.kind {
+            let settings = self.dispatcher.dynamic().global();
+            let (router, history, limits) = (&self.router, &self.history, &settings.core);
+            let (reset, origin) = (reset.clone(), input.origin.clone());
+            return match Box::pin(Resetter { router, history, entity, reset, origin, limits, deadline }.run()).await {
+                Err(rejection) if !reply::is_transient(&rejection) => Ok(reply::rejected(rejection)),
+                outcome => outcome,
+            };
         }
         let mut reply = self.router.ask(entity, Ask::Input(Box::new(input)), deadline).await?;
         if let Some(ReplyKind::ChildOutcome(outcome)) = &mut reply.kind {

@@ -108,6 +108,8 @@ pub struct Actor {
     // The path of a message, from loading its entity to committing its batch.
     background: Background,
     fetcher: Fetcher,
+    /// The entities that are blocked until their cold rows can be looked up.
+    cold_lookups: Vec<EntityKey>,
     entities: EntityCache,
     cache_budget: CacheBudget,
     ready: ReadyQueue,
@@ -391,6 +393,7 @@ impl Actor {
     }
 
     fn start_fetching(&mut self) {
+        self.request_cold_rows();
         self.fetcher.start(&self.background, &self.ctx.memory, self.ready.is_empty());
     }
 

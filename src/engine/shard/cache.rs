@@ -10,8 +10,8 @@
 //! sooner, old generation first. History readers keep waiting after their entity is evicted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::sync::Arc;
 
+use bristlecone_machine::entity::cold;
 use bristlecone_machine::{Entity, Run};
 use bristlecone_proto::entity::EntityId;
 use bytes::Bytes;
@@ -278,6 +278,12 @@ impl EntityCache {
         Some(self.get(key)?.waiting.insert(VecDeque::new()))
     }
 
+    /// Returns a blocked entity that is in memory, and the messages that wait for it.
+    pub fn blocked(&mut self, key: &EntityKey) -> Option<(&mut CachedEntity, &VecDeque<ShardMessage>)> {
+        let entry = self.get(key)?;
+        entry.cached.as_deref_mut().zip(entry.waiting.as_ref())
+    }
+
     /// Unblocks an entity and returns its waiting messages, or `None` if it has no entry.
     pub fn unblock(&mut self, key: &EntityKey) -> Option<VecDeque<ShardMessage>> {
         Some(self.get(key)?.waiting.take().unwrap_or_default())
@@ -293,12 +299,15 @@ impl EntityCache {
         cached.faults.merge(loaded.faults);
         for (run_id, run) in loaded.runs {
             if let Some((run, first)) = run {
-                cached.entity.runs.insert(run_id, Arc::new(run));
-                cached.recent.push(first);
+                if !run.head.is_staged {
+                    cached.recent.push(first);
+                }
+                cached.entity.insert_run(run);
             } else {
                 cached.unknown_runs.insert(run_id);
             }
         }
+        cold::insert(&mut cached.entity, loaded.cold);
         Some(cached)
     }
 

@@ -224,6 +224,7 @@ impl ErasurePlan {
                 Some(receipt @ Row::Receipt { .. }) if keeps_messages => left.row(receipt),
                 Some(Row::Entity(Some(record))) => {
                     self.usage = self.usage - Usage::of_entity(&record);
+                    self.run_ids.extend(record.staging.map(|staging| staging.run_id));
                     self.rows.delete(raw);
                 }
                 Some(Row::ScheduleHead(Some(head))) => {

@@ -10,6 +10,7 @@ use bristlecone_base::memory::{Budget, Charge, Tenant};
 use bristlecone_base::prometheus::Operation;
 use bristlecone_machine as machine;
 use bristlecone_machine::Entity;
+use bristlecone_machine::entity::cold::{ColdId, Lookup};
 use bristlecone_proto::entity::EntityId;
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::Slot;
@@ -40,6 +41,8 @@ pub struct Fetch {
     runs: Option<Vec<String>>,
     /// A run to load in addition to the entity's current one.
     also: Option<String>,
+    /// Cold rows to look up, each with its run id.
+    cold: Vec<(String, ColdId)>,
 }
 
 /// The result of a fetch.
@@ -49,6 +52,8 @@ pub struct Loaded {
     pub entity: Option<Entity>,
     /// Each requested run with its first events, or `None` if it is missing or corrupt.
     pub runs: Vec<(String, Option<(machine::Run, WrittenHistory)>)>,
+    /// The cold rows that were looked up.
+    pub cold: Vec<Lookup>,
     /// Any corruption that was found.
     pub faults: Faults,
     /// Memory use in bytes.
@@ -75,12 +80,17 @@ impl Default for Fetcher {
 impl Fetcher {
     /// Queues a fetch of an entity, its current run, and the run `also`.
     pub fn request_entity(&mut self, key: EntityKey, entity: EntityId, also: Option<String>) {
-        self.queued.push(Fetch { key, entity, runs: None, also });
+        self.queued.push(Fetch { key, entity, runs: None, also, cold: Vec::new() });
     }
 
     /// Queues a fetch of more runs of a cached entity.
     pub fn request_runs(&mut self, key: EntityKey, entity: EntityId, runs: Vec<String>) {
-        self.queued.push(Fetch { key, entity, runs: Some(runs), also: None });
+        self.queued.push(Fetch { key, entity, runs: Some(runs), also: None, cold: Vec::new() });
+    }
+
+    /// Queues a lookup of cold rows of a cached entity, whose changes must all be applied.
+    pub fn request_cold_rows(&mut self, key: EntityKey, entity: EntityId, cold: Vec<(String, ColdId)>) {
+        self.queued.push(Fetch { key, entity, runs: Some(Vec::new()), also: None, cold });
     }
 
     /// Starts reader tasks for the queued fetches, as far as memory allows. Each task gets several fetches, because
@@ -135,14 +145,15 @@ fn fetch_some(store: &dyn StateStore, fetches: Vec<Fetch>, mut charge: Charge, l
 }
 
 fn fetch(store: &dyn StateStore, fetch: Fetch) -> (EntityKey, Result<Loaded, bristlecone_storage::state::Error>) {
-    let Fetch { key, entity, runs, also } = fetch;
-    let loaded = match fetch_rows(store, key.slot(), &entity, runs, also) {
+    let Fetch { key, entity, runs, also, cold } = fetch;
+    let loaded = match fetch_rows(store, key.slot(), &entity, runs, also, cold) {
         Ok(loaded) => Ok(loaded),
         Err(LoadError::Store(error)) => Err(error),
         // Keep only the entity record, which is enough to quarantine and delete the entity.
         Err(LoadError::Corrupt(reason)) => loader::record(store, key.slot(), &entity).map(|record| Loaded {
             entity: Some(Entity { record, ..Entity::new(entity) }),
             runs: Vec::new(),
+            cold: Vec::new(),
             faults: Faults::corrupt(reason),
             bytes: 0,
         }),
@@ -162,6 +173,7 @@ fn fetch_rows(
     id: &EntityId,
     runs: Option<Vec<String>>,
     also: Option<String>,
+    cold: Vec<(String, ColdId)>,
 ) -> Result<Loaded, LoadError> {
     let (entity, run_ids) = match runs {
         Some(runs) => (None, runs),
@@ -190,5 +202,8 @@ fn fetch_rows(
     }
     let run_bytes = runs.iter().filter_map(|(_, run)| run.as_ref()).map(|(run, _)| weigh_run(run));
     let bytes = entity.as_ref().map_or(0, weigh_entity) + run_bytes.sum::<usize>();
-    Ok(Loaded { entity, runs, faults, bytes })
+    let look_up =
+        |(run_id, id): (String, ColdId)| loader::cold_row(store, slot, &run_id, &id).map(|row| (run_id, id, row));
+    let cold = cold.into_iter().map(look_up).collect::<Result<_, _>>()?;
+    Ok(Loaded { entity, runs, cold, faults, bytes })
 }

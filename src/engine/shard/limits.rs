@@ -4,7 +4,8 @@
 //! A batch that exceeds a limit ends the epoch for every entity in the shard, so all rows must pass through here.
 //! A batch is closed once it reaches [`BatchLimits::full`] bytes. One step may add at most the maximum log entry size
 //! minus `2 * full` bytes. Whether a step fits therefore does not depend on the rest of its batch, and the batch always
-//! has space left for the rows that quarantine the step's entity.
+//! has space left for the rows that quarantine the step's entity. The last fifth of an entry is only for namespaces whose
+//! payload limit is raised, because nodes below feature level 3 do not accept such long entries.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -46,8 +47,14 @@ pub enum Unwritable {
 impl BatchLimits {
     /// Derives the limits from the maximum log entry size in bytes.
     pub fn new(entry_max: usize) -> Self {
-        let full = BATCH_BYTES.min(entry_max / 8);
-        Self { full, step_max: entry_max - 2 * full, entry_max }
+        let usual_max = entry_max / 5 * 4;
+        let full = BATCH_BYTES.min(usual_max / 8);
+        Self { full, step_max: usual_max - 2 * full, entry_max }
+    }
+
+    /// If `is_allowed`, lets a step use a whole entry, which fits two copies of the largest payload.
+    pub fn with_large_payloads(self, is_allowed: bool) -> Self {
+        if is_allowed { Self { step_max: self.entry_max - 2 * self.full, ..self } } else { self }
     }
 
     /// Appends an entity's rows to the batch, all or none. Returns the event batches among them.
@@ -118,7 +125,7 @@ mod tests {
 
     #[test]
     fn an_oversized_step_leaves_the_batch_unchanged() {
-        let (limits, entity) = (BatchLimits::new(64_000), Entity::new(EntityId::default()));
+        let (limits, entity) = (BatchLimits::new(80_000), Entity::new(EntityId::default()));
         let mut batch = BatchBuilder::new();
         limits.append(1, &entity, &[signal(10)], &mut batch).expect("small");
         let before = batch.clone().finish().expect("well-formed");

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::{Budget, Charge, Exhausted, LARGE_BYTES, Priority, Tenant, weigh};
+use bristlecone_machine::entity::cold::ColdId;
 use bristlecone_machine::entity::rows::Rows;
 use bristlecone_machine::input::Properties;
 use bristlecone_machine::{Entity, Row, Run, Step};
@@ -251,7 +252,7 @@ pub fn weigh_entity(entity: &Entity) -> usize {
         + weigh_rows(&entity.receipts)
         + weigh_rows(&entity.due_callbacks)
         + schedule.sum::<usize>()
-        + entity.runs.values().map(|run| weigh_run(run)).sum::<usize>()
+        + entity.runs.values().chain(&entity.staged).map(|run| weigh_run(run)).sum::<usize>()
 }
 
 /// Returns the bytes of memory used by a run, excluding admitted updates.
@@ -263,6 +264,7 @@ pub fn weigh_run(run: &Run) -> usize {
         + weigh_flat_rows(&run.external_cancels)
         + weigh_flat_rows(&run.updates)
         + weigh_rows(&run.callbacks)
+        + run.cold.iter().map(|(ColdId::Signal(id) | ColdId::Update(id), _)| ROW_BYTES + id.len()).sum::<usize>()
         + run.updates.iter().map(|(id, _)| id.len()).sum::<usize>()
         + run.signal_requests.iter().map(|(id, _)| ROW_BYTES + id.len()).sum::<usize>()
 }

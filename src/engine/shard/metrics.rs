@@ -67,6 +67,10 @@ impl BatchMetrics {
         if step.next.is_none() && step.rows.is_empty() {
             return;
         }
+        if let Some(Kind::Stage(_)) = transition.input() {
+            let events = |row: &Row| if let Row::History { events, .. } = row { events.len() as u64 } else { 0 };
+            return self.count(&namespace.counter("staged_events", &[], &[]), step.rows.iter().map(events).sum());
+        }
         let Some(series) = namespace.group::<StepSeries>(&[], &[]) else { return };
         for row in &step.rows {
             match row {

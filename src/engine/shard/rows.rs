@@ -15,7 +15,7 @@ use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot, T
 use prost::Message;
 use prost::encoding::message;
 
-use crate::loader::WrittenHistory;
+use crate::loader::{WrittenHistory, cold_key};
 use crate::visibility::index;
 
 /// A history up to about this many events is deleted key by key instead of by range. Shorter runs can close at
@@ -87,6 +87,7 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
             let key = Key::run(run_id, RunRow::Update { update: Text::from(update_id.as_str()) });
             put_or_delete(slot, &key, update.as_deref(), batch);
         }
+        Row::Cold { run_id, id, update } => batch.put_row(slot, &cold_key(run_id, id), update),
         Row::Callback { run_id, number, callback } => {
             put_or_delete(slot, &Key::run(run_id, RunRow::Callback { number: *number }), callback.as_deref(), batch);
         }
@@ -176,7 +177,7 @@ pub fn purge(slot: Slot, run: &Run, batch: &mut BatchBuilder) {
     rows.extend(run.signal_requests.iter().map(|(id, _)| RunRow::SignalRequest { request: Text::from(id.as_str()) }));
     rows.extend(run.updates.iter().map(|(id, _)| RunRow::Update { update: Text::from(id.as_str()) }));
     rows.extend(run.callbacks.iter().map(|(number, _)| RunRow::Callback { number: *number }));
-    if rows.len() > FEW_ROWS {
+    if rows.len() > FEW_ROWS || run.has_cold_rows() {
         batch.delete_range(&keys::run_rows(slot, &run.id));
     } else {
         for row in rows {

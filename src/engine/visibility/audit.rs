@@ -81,7 +81,8 @@ pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> 
 /// Fails if the store cannot be read or the run's rows are corrupt.
 pub fn expected(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) -> Result<Option<Visibility>, LoadError> {
     if let Some((run, _)) = loader::run_in_any_namespace(rows, slot, entity, run_id)? {
-        return Ok((run.head.namespace_id == entity.namespace_id).then(|| run_visibility(entity, &run)));
+        let is_listed = run.head.namespace_id == entity.namespace_id && !run.head.is_staged;
+        return Ok(is_listed.then(|| run_visibility(entity, &run)));
     }
     let schedule = loader::entity(rows, slot, entity)?.schedule;
     let schedule = schedule.filter(|schedule| schedule.definition.run_id == run_id);
@@ -207,6 +208,7 @@ impl<'a> Auditor<'a> {
             return Ok(());
         }
         match loader::run_in_any_namespace(self.rows, self.slot, &entity, run_id) {
+            Ok(Some((run, _))) if run.head.is_staged => Ok(()),
             Ok(Some((run, _))) => self.check_rows(&entity, &run_visibility(&entity, &run), counts),
             Err(LoadError::Store(error)) => Err(error),
             Ok(None) | Err(LoadError::Corrupt(_)) => {

@@ -17,8 +17,9 @@ const JOBS_MAX: usize = 16;
 
 /// Applies an operation of a batch job, or rejects it with `ALREADY_EXISTS` if the job has changed this workflow.
 pub(crate) fn once(mut draft: Draft<'_>, job: u64, kind: &Kind) -> Step {
-    // Deletions need no deduplication: a job deletes one run at a time, and deleting a run is idempotent.
-    if matches!(kind, Kind::Delete(_) | Kind::DeleteStandalone(_)) || draft.record().is_none() {
+    // Deletions need no deduplication: a job deletes one run at a time, and deleting a run is idempotent. Staging
+    // changes nothing visible.
+    if matches!(kind, Kind::Delete(_) | Kind::DeleteStandalone(_) | Kind::Stage(_)) || draft.record().is_none() {
         return decide(draft, kind);
     }
     if draft.record().is_some_and(|record| record.batch_jobs.contains(&job)) {

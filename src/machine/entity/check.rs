@@ -64,6 +64,7 @@ fn check_deadline(entity: &Entity, record: &record::Entity) -> Result<(), Violat
 
 fn check_run(run: &Run) -> Result<(), String> {
     let head = &run.head;
+    ensure(!head.is_staged, "a staged run is visible")?;
     ensure(head.next_event_id > 1, "history has no first event")?;
     ensure(head.last_batch_id < head.next_event_id, "last batch starts after the last event")?;
     ensure(head.buffered_count == count(run.buffered.len()), "buffered event count does not match the buffer")?;

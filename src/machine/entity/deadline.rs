@@ -7,7 +7,7 @@
 
 use alloc::vec::Vec;
 
-use crate::entity::{DueKind, Entity, Run};
+use crate::entity::{DueKind, Entity, Run, staging};
 use crate::time::{UnixNanos, duration_nanos, nanos};
 use crate::workflow::{successor, time_skipping};
 
@@ -57,9 +57,12 @@ pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
     if let Some(schedule) = &entity.schedule {
         return schedule.head.wake.as_ref().map(nanos);
     }
-    let run = entity.current().filter(|run| run.is_running())?;
-    let rows = run.due.iter().next().map(|(due, ())| due.at);
-    rows.into_iter().chain(earliest_scalar(run)).min().map(|at| run.real_time(at).0)
+    let of_run = entity.current().filter(|run| run.is_running()).and_then(|run| {
+        let rows = run.due.iter().next().map(|(due, ())| due.at);
+        rows.into_iter().chain(earliest_scalar(run)).min().map(|at| run.real_time(at).0)
+    });
+    let staging = entity.record.as_ref().and_then(|record| record.staging.as_deref());
+    of_run.into_iter().chain(staging.map(staging::expiry)).min()
 }
 
 /// Returns the earliest of the run's deadlines that [`Run::due`] does not index.
@@ -125,6 +128,6 @@ fn task(run: &Run) -> Option<(UnixNanos, DueItem)> {
         return Some((scheduled.saturating_add(timeout), DueItem::TaskScheduleToStart));
     }
     let timeout = duration_nanos(task.start_to_close_timeout.as_ref());
-    let started = task.started_time.as_ref().map(nanos)?;
+    let started = task.started_time.as_ref().map(nanos)?.max(task.extended_time);
     Some((started.saturating_add(timeout), DueItem::TaskStartToClose))
 }

@@ -64,6 +64,7 @@ pub(crate) fn purge_entity(mut draft: Draft<'_>) -> Step {
     for run_id in runs {
         draft.purge(&run_id);
     }
+    draft.discard_staging();
     draft.drop_messages();
     draft.drop_due_callbacks(|_| true);
     draft.set_schedule(None);

@@ -22,6 +22,7 @@ mod diff;
 mod search_types;
 mod size;
 mod speculative;
+mod staged;
 mod task;
 
 pub(crate) use size::state_size;
@@ -33,7 +34,6 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cell::Cell;
 
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send, input};
 use bristlecone_proto::record;
@@ -42,11 +42,12 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::sdk::v1::{EventGroupMarker, UserMetadata};
+use bristlecone_proto::{EntityKind, Feature};
 
 use crate::activity::standalone;
 use crate::context::StepContext;
 use crate::entity::{Entity, ReceiptKey, Run, Schedule};
-use crate::entity::{ids, tasks};
+use crate::entity::{cold, ids, tasks};
 use crate::schedule::Missed;
 use crate::time::UnixNanos;
 use crate::workflow::new_run::NewRun;
@@ -94,6 +95,8 @@ struct PendingHistory {
     started_ids: BTreeMap<i64, i64>,
     /// Deferred effects of buffered events. They are applied with the next numbered event, or when the step ends.
     deferred: fold::Deferred,
+    /// The run's new cold rows.
+    cold: Vec<crate::Row>,
 }
 
 impl<'a> Draft<'a> {
@@ -513,6 +516,9 @@ impl<'a> Draft<'a> {
         self.entity.runs.remove(run_id);
         self.writing.remove(run_id);
         self.purged.push(run_id.to_string());
+        if self.staging().is_some_and(|staging| staging.source_run_id == run_id) {
+            self.discard_staging();
+        }
         if let Some(record) = &mut self.entity.record
             && record.current_run_id == run_id
         {
@@ -595,9 +601,19 @@ impl<'a> Draft<'a> {
             fold::activity::update_pause_info_if_changed(run);
             pages::drop_stale(run);
             routing::store_key_version(run);
+            self.move_out_ids(&run_id);
         }
         self.record_search_types();
         self.update_state_sizes();
+    }
+
+    /// Keeps a run's signal request ids and completed updates from filling its state; see `entity/cold.rs`.
+    fn move_out_ids(&mut self, run_id: &str) {
+        if self.ctx.has_feature(Feature::LargeRuns) {
+            let resident_max = self.ctx.limits.resident_ids_max;
+            let (run, writing) = self.run_and_history(run_id);
+            writing.cold = cold::move_out(run, resident_max);
+        }
     }
 
     fn seal(mut self, reply: Reply) -> Step {

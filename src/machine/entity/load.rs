@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! The shard loads the entity record, the outbox, the receipts, and the runs that [`runs_needed`] returns. A run is
-//! loaded with all its rows except the history, of which only the first event is needed. Feeding the rows that steps
+//! loaded with all its rows except the cold ones and the history, of which only the first event is needed. Feeding the rows that steps
 //! have written to a [`Loader`] reproduces the entity's persisted state.
 
 use alloc::collections::BTreeMap;
@@ -10,6 +10,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, Input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
@@ -25,7 +26,8 @@ use crate::workflow::fold;
 use crate::{activity, nexus};
 
 /// Returns the ids of the runs that must be loaded before [`crate::step`] is called: the run that the input targets,
-/// and the current run if it is open. The caller skips any that are not stored.
+/// the current run if it is open, and the staged run if the input continues it. The caller skips any that are not
+/// stored.
 pub fn runs_needed(input: &Input, record: Option<&record::Entity>) -> Vec<String> {
     let current = record.map(|record| record.current_run_id.as_str()).filter(|id| !id.is_empty());
     let is_open = record.is_some_and(|record| matches!(record.current_status(), Status::Running | Status::Paused));
@@ -39,6 +41,11 @@ pub fn runs_needed(input: &Input, record: Option<&record::Entity>) -> Vec<String
         && !needed.iter().any(|known| known == run_id)
     {
         needed.push(run_id.into());
+    }
+    if let Some(staging) = record.and_then(|record| record.staging.as_ref()).filter(|staging| staging.chunks > 0)
+        && matches!(input.kind, Some(Kind::Stage(_) | Kind::Reset(_)))
+    {
+        needed.push(staging.run_id.clone());
     }
     needed
 }
@@ -150,6 +157,7 @@ impl Loader {
             | Row::Update { update: None, .. }
             | Row::Callback { callback: None, .. }
             | Row::DueCallback { callback: None, .. }
+            | Row::Cold { .. }
             | Row::CallbackResult { .. }
             | Row::Call { .. }
             | Row::Task { .. }
@@ -168,7 +176,7 @@ impl Loader {
     pub fn finish(mut self) -> Entity {
         for (run_id, parts) in self.parts {
             if let Some(run) = parts.assemble(&run_id) {
-                self.entity.runs.insert(run_id, Arc::new(run));
+                self.entity.insert_run(run);
             }
         }
         if let Some(schedule) = self.schedule.assemble() {

@@ -13,6 +13,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::entity::ReceiptKey;
 use crate::entity::calls::CallKey;
+use crate::entity::cold::ColdId;
 use crate::time::UnixNanos;
 
 /// A change to one row. A value of `None` deletes the row.
@@ -121,6 +122,15 @@ pub enum Row {
         update_id: String,
         /// The new value.
         update: Option<Arc<record::Update>>,
+    },
+    /// A signal request id or a completed update that is read only on demand.
+    Cold {
+        /// The run that owns the row.
+        run_id: String,
+        /// The row's key.
+        id: ColdId,
+        /// The value, which is empty for a signal.
+        update: record::Update,
     },
     /// A completion callback that waits for an update or has finished.
     Callback {

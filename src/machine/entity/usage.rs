@@ -38,9 +38,10 @@ impl Usage {
         Self { stored_bytes: head.counted_bytes, open_runs: 0 }
     }
 
-    /// Returns what an entity's due callbacks have added to the counters.
+    /// Returns what an entity's due callbacks and its staged run have added to the counters.
     pub fn of_entity(record: &record::Entity) -> Self {
-        Self { stored_bytes: record.counted_bytes, open_runs: 0 }
+        let staged_bytes = record.staging.as_ref().map_or(0, |staging| staging.counted_bytes);
+        Self { stored_bytes: record.counted_bytes + staged_bytes, open_runs: 0 }
     }
 
     /// Returns whether both amounts are zero.

@@ -15,6 +15,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 use crate::budget::DUE_PER_STEP_MAX;
 use crate::entity::deadline::{self, DueItem};
 use crate::entity::draft::Draft;
+use crate::entity::staging;
 use crate::time::NANOS_PER_MS;
 use crate::validate::failure;
 use crate::workflow::workflow_task::timeout;
@@ -26,6 +27,9 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     let now = draft.now();
     if draft.entity().schedule.is_some() {
         return schedule::wake(draft);
+    }
+    if draft.staging().is_some_and(|staging| staging::expiry(staging) <= draft.ctx().now.0) {
+        draft.discard_staging();
     }
     let Some(run) = draft.entity().current().filter(|run| run.is_running()) else {
         draft.rewrite_deadline();

@@ -27,6 +27,15 @@ proptest! {
     }
 
     #[test]
+    fn staged_resets_and_cold_rows_keep_invariants(ops in ops_with_nexus(60)) {
+        let mut world = World::with_large_runs();
+        for op in &ops {
+            world.apply(op);
+        }
+        world.quiesce();
+    }
+
+    #[test]
     fn nexus_operations_keep_invariants_and_terminate(ops in ops_with_nexus(60)) {
         let mut world = World::default();
         for op in &ops {

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::workflow::workflow_task::response;
+use crate::workflow::workflow_task::{response, timeout};
 use crate::{Step, reply};
 
 /// Handles `HistoryHead`. If the caller wants to see the started workflow task, a soft start is persisted first, so
@@ -18,6 +18,10 @@ pub(crate) fn history_head(mut draft: Draft<'_>, input: &HistoryHead) -> Step {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
+    if input.paging.as_ref().is_some_and(|paging| timeout::extend(&mut draft, &run_id, paging)) {
+        let end = end(draft.run(&run_id), input.with_virtual_events);
+        return draft.finish(reply::of(Kind::HistoryEnd(end)));
+    }
     let run = draft.run(&run_id);
     if input.with_start && run.soft_start.is_some() && run.speculative.is_none() {
         draft.begin_transition(&run_id);

@@ -20,18 +20,24 @@ pub fn rebuild(run_id: &str, batches: &[Vec<HistoryEvent>], buffered: &[HistoryE
     let mut run = fold::start::run(run_id, batches.first()?.first()?, limits)?;
     let mut deferred = fold::Deferred::default();
     for batch in batches {
-        let batch_id = batch.first()?.event_id;
-        for event in batch {
-            fold::apply(&mut run, event, batch_id, limits, &mut deferred);
-            run.head.next_event_id = event.event_id + 1;
-            run.head.history_size += i64::try_from(event.encoded_len()).unwrap_or(i64::MAX);
-            external_payloads::count(&mut run.head, event);
-        }
-        run.head.last_batch_id = batch_id;
+        batch.first()?;
+        fold_batch(&mut run, batch, limits, &mut deferred);
     }
     for event in buffered {
         fold::apply(&mut run, event, 0, limits, &mut deferred);
     }
     deferred.finish(&mut run);
     Some(run)
+}
+
+/// Applies a stored batch of events to a run, and counts them as part of its history.
+pub(crate) fn fold_batch(run: &mut Run, batch: &[HistoryEvent], limits: &Limits, deferred: &mut fold::Deferred) {
+    let Some(batch_id) = batch.first().map(|first| first.event_id) else { return };
+    for event in batch {
+        fold::apply(run, event, batch_id, limits, deferred);
+        run.head.next_event_id = event.event_id + 1;
+        run.head.history_size += i64::try_from(event.encoded_len()).unwrap_or(i64::MAX);
+        external_payloads::count(&mut run.head, event);
+    }
+    run.head.last_batch_id = batch_id;
 }

@@ -10,11 +10,18 @@
 //! know about the others, so starting a child with the workflow id of one that is still open fails.
 //!
 //! The state machine reads no rows, so the input carries the histories. If a run has advanced since they were read,
-//! the reset is rejected with `ABORTED` and the caller reads them again.
+//! the reset is rejected with `ABORTED` and the caller reads them again. If they are too large for one step, the caller
+//! first stages the new run (`reset/staged.rs`).
 
 mod bad_binary;
 mod reapply;
 mod resend;
+mod staged;
+
+pub use reapply::abridge;
+pub(crate) use reapply::update_request;
+pub(crate) use resend::unanswered;
+pub(crate) use staged::reapply_to_staged;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -58,7 +65,7 @@ pub(crate) fn reset(mut draft: Draft<'_>, input: &Reset) -> Step {
     if let Some(run_id) = retried_reset(&draft, request) {
         return draft.unchanged(response(run_id));
     }
-    match execute(&mut draft, request, &input.runs) {
+    match execute(&mut draft, request, input) {
         Ok(run_id) => draft.finish(response(run_id)),
         Err(rejection) => draft.reject(rejection),
     }
@@ -74,30 +81,20 @@ fn retried_reset(draft: &Draft<'_>, request: &ResetWorkflowExecutionRequest) -> 
     record.request_ids.contains_key(&request.request_id).then(|| record.current_run_id.clone())
 }
 
-fn execute(
-    draft: &mut Draft<'_>,
-    request: &ResetWorkflowExecutionRequest,
-    runs: &[RunHistory],
-) -> Result<String, Rejection> {
+fn execute(draft: &mut Draft<'_>, request: &ResetWorkflowExecutionRequest, input: &Reset) -> Result<String, Rejection> {
     let base_id = draft.find(request.workflow_execution.as_ref())?;
     let finish = request.workflow_task_finish_event_id;
     if finish <= 1 || finish >= draft.run(&base_id).head.next_event_id {
         return Err(reply::invalid_argument("Workflow task finish ID must be > 1 && <= workflow last event ID."));
     }
     let operations = operations(request)?;
-    let mut histories = decode_histories(draft, &base_id, runs)?;
-    check_boundary(histories.first(), finish)?;
-    let new_run_id = draft.new_run_id();
     let was_open = draft.run(&base_id).is_running();
-    terminate_current(draft, request, &base_id, &new_run_id, &mut histories);
-
-    let (before, after) = split(histories, finish);
-    draft.spend(before.iter().map(Vec::len).sum::<usize>() * EVENT_WORK);
-    create(draft, &base_id, &new_run_id, before, &request.request_id)?;
-    fail_workflow_task(draft, &base_id, &new_run_id, finish, &request.reason)?;
-    fail_started_activities(draft, &new_run_id, &request.reason);
-    reapply::reapply(draft, &new_run_id, after, request)?;
-    resend::resend(draft, &new_run_id);
+    let new_run_id = match &input.staged {
+        Some(staged) => staged::publish(draft, request, &base_id, staged, &input.runs)?,
+        None => copy_at_once(draft, request, &base_id, &input.runs)?,
+    };
+    reschedule_activities(draft, &new_run_id);
+    resend::resend(draft, &new_run_id, input.staged.as_ref().map_or(&[][..], |staged| &staged.events))?;
     // The new run may have missed a child's close if the base run was closed, or if no event was reapplied.
     if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);
@@ -106,6 +103,36 @@ fn execute(
         add_options(draft, &new_run_id, operation)?;
     }
     draft.schedule_workflow_task(&new_run_id);
+    Ok(new_run_id)
+}
+
+/// Replaces the current run with a new one that has all copied and reapplied events. Returns its id.
+fn copy_at_once(
+    draft: &mut Draft<'_>,
+    request: &ResetWorkflowExecutionRequest,
+    base_id: &str,
+    runs: &[RunHistory],
+) -> Result<String, Rejection> {
+    let finish = request.workflow_task_finish_event_id;
+    let mut histories = decode_histories(draft, base_id, runs)?;
+    check_boundary(histories.first(), finish)?;
+    let new_run_id = draft.new_run_id();
+    let started = started_before(&histories, finish);
+    terminate_current(draft, request, (base_id, &new_run_id), &started, &mut histories);
+
+    let (before, after) = split(histories, finish);
+    draft.spend(before.iter().map(Vec::len).sum::<usize>() * EVENT_WORK);
+    let run = rebuild::rebuild(&new_run_id, &before, &[], draft.ctx().limits)
+        .ok_or_else(|| reply::plain(reply::code::INTERNAL, "the history has no first event"))?;
+    let activity_started = |event: &HistoryEvent| match &event.attributes {
+        Some(Attributes::ActivityTaskStartedEventAttributes(a)) => Some((a.scheduled_event_id, event.event_id)),
+        _ => None,
+    };
+    let started_activities = before.iter().flatten().filter_map(activity_started).collect();
+    let last_task_id = draft.last_task_id();
+    draft.adopt_run(run, before);
+    branch(draft, request, (base_id, &new_run_id), last_task_id, &started_activities)?;
+    reapply::reapply(draft, &new_run_id, after, request, (true, 0))?;
     Ok(new_run_id)
 }
 
@@ -133,10 +160,10 @@ struct RunEvents {
     batches: Vec<Vec<HistoryEvent>>,
 }
 
-/// Decodes the histories, base run first, and checks that they are still up to date.
-fn decode_histories(draft: &Draft<'_>, base_id: &str, runs: &[RunHistory]) -> Result<Vec<RunEvents>, Rejection> {
+/// Decodes the histories, and checks that they begin with the run `first_id` and are still up to date.
+fn decode_histories(draft: &Draft<'_>, first_id: &str, runs: &[RunHistory]) -> Result<Vec<RunEvents>, Rejection> {
     let stale = || reply::plain(reply::code::ABORTED, "the workflow has changed since its history was read");
-    if runs.first().is_none_or(|run| run.run_id != base_id) {
+    if runs.first().is_none_or(|run| run.run_id != first_id) {
         return Err(stale());
     }
     let mut histories = Vec::with_capacity(runs.len());
@@ -172,22 +199,25 @@ fn decode_histories(draft: &Draft<'_>, base_id: &str, runs: &[RunHistory]) -> Re
 fn check_boundary(base: Option<&RunEvents>, finish: i64) -> Result<(), Rejection> {
     let id = |event: Option<&HistoryEvent>| event.map_or(0, |event| event.event_id);
     let is_cut = |batch: &Vec<HistoryEvent>| id(batch.first()) < finish && finish <= id(batch.last());
-    if !base.is_some_and(|base| base.batches.iter().any(is_cut)) {
-        return Ok(());
-    }
-    Err(reply::invalid_argument(format!(
+    if base.is_some_and(|base| base.batches.iter().any(is_cut)) { Err(not_at_boundary(finish)) } else { Ok(()) }
+}
+
+/// Returns the error for a reset whose event `finish` is not the first of its batch.
+pub fn not_at_boundary(finish: i64) -> Rejection {
+    reply::invalid_argument(format!(
         "StateRebuilder unable to Rebuild mutable state to event ID: {}, version: 0, this event must be at the boundary",
         finish - 1
-    )))
+    ))
 }
 
 /// Points the base run and the current run at the new run, and terminates the current run if it is open. Terminating
-/// flushes its buffered events, so the events written here are also appended to `histories`.
+/// flushes its buffered events, so the events written here are also appended to `histories`. `started` has the first
+/// run ids of the children whose start the base run recorded before the reset point.
 fn terminate_current(
     draft: &mut Draft<'_>,
     request: &ResetWorkflowExecutionRequest,
-    base_id: &str,
-    new_run_id: &str,
+    (base_id, new_run_id): (&str, &str),
+    started: &BTreeSet<String>,
     histories: &mut [RunEvents],
 ) {
     let current = draft.entity().current().filter(|run| run.is_running()).map(|run| run.id.clone());
@@ -205,7 +235,7 @@ fn terminate_current(
         draft.run_mut(&current).head.reset_run_id = new_run_id.to_string();
     }
     // Remove these children during the termination, so that the parent close policy is not applied to them.
-    let spared = spared_children(draft.run(&current), base_id, histories, request.workflow_task_finish_event_id);
+    let spared = spared_children(draft.run(&current), base_id, started, request.workflow_task_finish_event_id);
     for (id, _) in &spared {
         draft.run_mut(&current).children.remove(id);
     }
@@ -228,8 +258,7 @@ fn terminate_current(
 ///
 /// If the open run is the base run, a child is exempt if it has started or was initiated before the reset point. If the
 /// open run is a later run, a child is exempt only if the base run had started it before the reset point.
-fn spared_children(run: &Run, base_id: &str, histories: &[RunEvents], finish: i64) -> Vec<(i64, record::Child)> {
-    let started = started_before(histories, finish);
+fn spared_children(run: &Run, base_id: &str, started: &BTreeSet<String>, finish: i64) -> Vec<(i64, record::Child)> {
     let is_spared = |id: i64, child: &record::Child| {
         if run.id == base_id {
             id < finish || child.started_event_id != 0
@@ -273,41 +302,46 @@ fn split(histories: Vec<RunEvents>, finish: i64) -> (Vec<Vec<HistoryEvent>>, Vec
     (before, after)
 }
 
-/// Creates the new run in the state that the base run had at the reset point. It inherits the base run's start request
-/// id.
-fn create(
+/// Turns a copy of the base run up to the reset point into a run of its own, which inherits the base run's start request
+/// id. `started_activities` maps scheduled event ids to started event ids.
+fn branch(
     draft: &mut Draft<'_>,
-    base_id: &str,
-    new_run_id: &str,
-    before: Vec<Vec<HistoryEvent>>,
-    request_id: &str,
+    request: &ResetWorkflowExecutionRequest,
+    (base_id, new_run_id): (&str, &str),
+    last_task_id: i64,
+    started_activities: &BTreeMap<i64, i64>,
 ) -> Result<(), Rejection> {
-    let mut run = rebuild::rebuild(new_run_id, &before, &[], draft.ctx().limits)
-        .ok_or_else(|| reply::plain(reply::code::INTERNAL, "the history has no first event"))?;
-    // Time that was skipped after the reset point is undone.
-    draft.set_time_offset(run.time_offset());
-    let now = draft.now();
-    let mut request_ids: BTreeMap<String, record::RequestIdInfo> = draft.run(base_id).head.request_ids.clone();
+    if !draft.run(new_run_id).is_running() {
+        return Err(reply::invalid_argument("Cannot reset a workflow to a point after its end."));
+    }
+    let base = draft.run(base_id);
+    let (mut request_ids, scheduled_by) = (base.head.request_ids.clone(), base.head.scheduled_by.clone());
+    let last_task_id = last_task_id.max(base.last_task_id());
     request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionStarted as i32);
-    request_ids.extend(core::mem::take(&mut run.head.request_ids));
+    let head = &mut draft.run_mut(new_run_id).head;
+    request_ids.extend(core::mem::take(&mut head.request_ids));
     let event_type = EventType::WorkflowTaskFailed.into();
-    request_ids.insert(
-        request_id.to_string(),
-        record::RequestIdInfo { event_type, event_id: run.head.next_event_id, ..Default::default() },
-    );
+    let info = record::RequestIdInfo { event_type, event_id: head.next_event_id, ..Default::default() };
+    request_ids.insert(request.request_id.clone(), info);
+    head.request_ids = request_ids;
+    head.scheduled_by = scheduled_by;
+    head.first_task_backoff_until = None;
+    head.transitions = 1;
+    restart_clock(draft, new_run_id, last_task_id);
+    fail_workflow_task(draft, base_id, new_run_id, request.workflow_task_finish_event_id, &request.reason)?;
+    fail_started_activities(draft, new_run_id, &request.reason, started_activities);
+    Ok(())
+}
+
+/// Makes the new run start now, with task ids above `last_task_id`. Time that was skipped after the reset point is undone.
+fn restart_clock(draft: &mut Draft<'_>, new_run_id: &str, last_task_id: i64) {
+    draft.set_time_offset(draft.run(new_run_id).time_offset());
+    let now = draft.now();
+    let run = draft.run_mut(new_run_id);
     run.start_time = now;
-    run.head.scheduled_by.clone_from(&draft.run(base_id).head.scheduled_by);
-    run.head.request_ids = request_ids;
     run.head.reset_start_time = Some(timestamp(now));
     run.head.last_reset_time = Some(timestamp(now));
-    run.head.first_task_backoff_until = None;
-    run.head.transitions = 1;
-    run.head.task_id_base = draft.last_task_id().max(draft.run(base_id).last_task_id());
-    if run.is_running() {
-        draft.adopt_run(run, before);
-        return Ok(());
-    }
-    Err(reply::invalid_argument("Cannot reset a workflow to a point after its end."))
+    run.head.task_id_base = run.head.task_id_base.max(last_task_id);
 }
 
 /// Fails the workflow task at the reset point, so that the workflow resumes from the events it had seen by then.
@@ -353,24 +387,23 @@ fn fail_workflow_task(
     Ok(())
 }
 
-/// Fails started activities, because their attempts belong to the base run. Reschedules the other pending activities.
-fn fail_started_activities(draft: &mut Draft<'_>, run_id: &str, reason: &str) {
+/// Makes the pending activities, none of which has started, due now.
+fn reschedule_activities(draft: &mut Draft<'_>, run_id: &str) {
     let now = timestamp(draft.now());
-    let pending: Vec<(i64, record::Activity)> =
-        draft.run(run_id).activities.iter().map(|(id, pending)| (*id, pending.clone())).collect();
-    let started = |event: &HistoryEvent| match &event.attributes {
-        Some(Attributes::ActivityTaskStartedEventAttributes(a)) => Some((a.scheduled_event_id, event.event_id)),
-        _ => None,
-    };
-    let started_ids: BTreeMap<i64, i64> = draft.new_events(run_id).filter_map(started).collect();
-    for (scheduled_event_id, pending) in pending {
-        if !activity::is_started(&pending) {
-            if let Some(pending) = draft.run_mut(run_id).activities.get_mut(&scheduled_event_id) {
-                pending.first_scheduled_time = Some(now);
-                pending.scheduled_time = Some(now);
-            }
-            continue;
+    let ids: Vec<i64> = draft.run(run_id).activities.iter().map(|(id, _)| *id).collect();
+    for id in ids {
+        if let Some(pending) = draft.run_mut(run_id).activities.get_mut(&id) {
+            pending.first_scheduled_time = Some(now);
+            pending.scheduled_time = Some(now);
         }
+    }
+}
+
+/// Fails started activities, because their attempts belong to the base run.
+fn fail_started_activities(draft: &mut Draft<'_>, run_id: &str, reason: &str, started_ids: &BTreeMap<i64, i64>) {
+    let started = draft.run(run_id).activities.iter().filter(|(_, pending)| activity::is_started(pending));
+    let started: Vec<(i64, record::Activity)> = started.map(|(id, pending)| (*id, pending.clone())).collect();
+    for (scheduled_event_id, pending) in started {
         let attributes = ActivityTaskFailedEventAttributes {
             failure: Some(failure(reason, pending.heartbeat_details.clone())),
             scheduled_event_id,

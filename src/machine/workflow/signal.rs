@@ -86,7 +86,7 @@ pub(crate) fn check_fields(draft: &Draft<'_>, signal: &Signal<'_>) -> Result<(),
 
 /// Returns whether the run has already received a signal with this request id. Also works on a closed run.
 pub(crate) fn is_duplicate(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> bool {
-    !signal.request_id.is_empty() && draft.run(run_id).signal_requests.contains(&signal.request_id.to_string())
+    !signal.request_id.is_empty() && draft.run(run_id).has_signal_request(signal.request_id)
 }
 
 /// Checks that the run can accept the signal.

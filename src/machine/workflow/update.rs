@@ -72,7 +72,7 @@ pub(crate) fn status(run: &Run, update_id: &str) -> Option<UpdateStatus> {
     if run.admitted.iter().any(|update| update.id == update_id) {
         return Some(status(Stage::Admitted));
     }
-    let update = run.updates.get(&update_id.to_string())?;
+    let update = run.update(update_id)?;
     Some(if update.completed_event_id != 0 {
         UpdateStatus { completed_event_id: update.completed_event_id, ..status(Stage::Completed) }
     } else if run.is_running() {

@@ -51,7 +51,7 @@ impl LogOptions {
 
     /// Returns the maximum entry length, chosen so that an entry and all checkpoints fit in one segment.
     pub(super) fn entry_bytes_max(&self) -> usize {
-        to_usize(self.segment_bytes / 2)
+        to_usize(self.segment_bytes / 8 * 5)
     }
 }
 

@@ -180,6 +180,10 @@ tagged! {
         0x18 => NexusOperation { event: i64 },
         /// A completion callback that waits for an update, or that has finished (`Callback`).
         0x19 => Callback { number: i64 },
+        /// Like `SignalRequest`, but read only on demand. The value is empty. Rows from this tag on are *cold*.
+        0x80 => ColdSignalRequest { request: Text<'a> },
+        /// A completed update (`Update`) that is read only on demand.
+        0x81 => ColdUpdate { update: Text<'a> },
     }
 }
 

@@ -30,6 +30,7 @@ pub(crate) mod restore;
 pub(crate) mod rows;
 pub(crate) mod schedules;
 pub(crate) mod shutdown;
+pub(crate) mod staging;
 pub(crate) mod timers;
 pub(crate) mod visibility;
 pub(crate) mod waiters;

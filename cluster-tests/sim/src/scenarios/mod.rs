@@ -34,6 +34,7 @@ mod restore;
 mod slow_commit;
 mod snapshots;
 mod splits;
+mod staged_reset;
 mod time_skipping;
 mod upgrade;
 mod versions;
@@ -160,6 +161,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("recovery-from-one-disk", Some(Bug::SendSequenceReused)),
     ("nexus-completion-outlasts-quarantine", None),
     ("nexus-one-outcome", Some(Bug::NexusTimeoutMeansStarted)),
+    ("staged-reset-under-crashes", Some(Bug::ResetPublishedEarly)),
+    ("staged-reset-abandoned", None),
     ("batch-runner-killed", None),
     ("task-dies", None),
     ("bootstrap", Some(Bug::SilenceMeansEmpty)),
@@ -294,6 +297,8 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 nexus::completion_outlasts_quarantine(&TestCluster::new(seed, 1).await?).await
             }
             "nexus-one-outcome" => nexus::one_outcome(&TestCluster::new(seed, 1).await?).await,
+            "staged-reset-under-crashes" => staged_reset::under_crashes(seed).await,
+            "staged-reset-abandoned" => staged_reset::abandoned(seed).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
             "bootstrap" => bootstrap::run(seed).await,

@@ -35,7 +35,7 @@ pub async fn handle(
         let requested = update.workflow_execution_options.as_ref()?.versioning_override.as_ref();
         frontend.version_to_reactivate(&namespace.record, requested)
     });
-    let response = frontend.workflows().reset_workflow(&entity, request, call.work_deadline()).await?;
+    let response = frontend.workflows().reset_workflow(&entity, request, limits, call.work_deadline()).await?;
     frontend.reactivate(&namespace.record, pinned_to).await;
     Ok(response)
 }

@@ -22,6 +22,7 @@ struct Decoder {
     has_shorthand: bool,
     depth: usize,
     scanned_bytes: usize,
+    scanned_bytes_max: usize,
     /// Limits the encoded payloads, which are up to 15 times larger than their shorthand.
     payload_bytes_left: usize,
 }
@@ -40,8 +41,14 @@ pub(in crate::http) fn decode(
     if body.trim_ascii().is_empty() {
         return Ok(Vec::new());
     }
-    Decoder { has_shorthand, depth: 0, scanned_bytes: 0, payload_bytes_left: bytes_max }
-        .message(message, Json::parse(body)?)
+    Decoder {
+        has_shorthand,
+        depth: 0,
+        scanned_bytes: 0,
+        scanned_bytes_max: SCANNED_BYTES_MAX.max(16 * bytes_max),
+        payload_bytes_left: bytes_max,
+    }
+    .message(message, Json::parse(body)?)
 }
 
 /// Appends one value of a field that has no [`nested_type`].
@@ -64,7 +71,7 @@ pub(super) fn append_leaf(field: &FieldDescriptor, json: &str, out: &mut Vec<u8>
 impl Decoder {
     fn message(&mut self, message: &MessageDescriptor, json: Json<'_>) -> Result<Vec<u8>> {
         self.scanned_bytes += json.text().len();
-        if self.depth == DEPTH_MAX || self.scanned_bytes > SCANNED_BYTES_MAX {
+        if self.depth == DEPTH_MAX || self.scanned_bytes > self.scanned_bytes_max {
             return Err("the request is nested too deeply".into());
         }
         self.depth += 1;

@@ -3,6 +3,7 @@
 mod claim;
 mod growth;
 mod guard;
+mod large;
 mod query;
 mod readers;
 mod soft;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use bristlecone_machine as machine;
 use bristlecone_machine::input::{Class, Properties};
 use bristlecone_machine::{Entity, Row, SoftStartedTask, StepContext, reply};
+use bristlecone_proto::Feature;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, Reply, input};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
@@ -75,7 +77,7 @@ impl Actor {
         if valid_until(&message.body).is_some_and(|until| until < self.ctx.clocks.wall()) {
             return reject(message, CallError::Busy);
         }
-        if self.fetch_missing_runs(&key, &message) {
+        if self.fetch_missing_runs(&key, &message) || self.needs_cold_rows(&key, &message) {
             return self.admit(message);
         }
         if matches!(&message.body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Fence(_)))) {
@@ -139,7 +141,7 @@ impl Actor {
         let missing: Vec<String> = needed
             .iter()
             .filter(|run| {
-                !run.is_empty() && !cached.entity.runs.contains_key(*run) && !cached.unknown_runs.contains(*run)
+                !run.is_empty() && cached.entity.any_run(run).is_none() && !cached.unknown_runs.contains(*run)
             })
             .cloned()
             .collect();
@@ -174,6 +176,9 @@ impl Actor {
                 Some(input::Kind::Signal(signal)) => signal.request_id = fresh,
                 _ => {}
             }
+        }
+        if let Some(input::Kind::Reset(reset)) = &mut input.kind {
+            self.add_recent_events(key, reset);
         }
         let caller = deadline.map_or(0, |deadline| millis(deadline.saturating_duration_since(Instant::now())));
         let stepped = self.step(key, &entity, &input, caller);
@@ -318,7 +323,9 @@ impl Actor {
             return Ok((reply::rejected(exhausted.into()), StepOutcome::default()));
         }
         let before = self.pending.bytes();
-        let (step, written) = self.append_step(key, input, step, namespace, settings.quotas)?;
+        let has_large_payloads = settings.core.extra_payload_bytes() > 0 && context.has_feature(Feature::LargeRuns);
+        let limits = self.proposer.limits().with_large_payloads(has_large_payloads);
+        let (step, mut written) = self.append_step(key, input, step, namespace, (limits, settings.quotas))?;
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
         if mode == StepMode::SoftStartOnly {
@@ -340,7 +347,13 @@ impl Actor {
             self.backlog.on_speculative(&id.namespace_id, &key, task);
         }
         let writes = !step.rows.is_empty();
-        let mut outcome = self.track_rows(key, id, step.rows, written);
+        let mut rows = step.rows;
+        if matches!(input.kind, Some(input::Kind::Stage(_))) {
+            // Nobody reads or waits for the events of a staged run.
+            rows.retain(|row| !matches!(row, Row::History { .. }));
+            written.clear();
+        }
+        let mut outcome = self.track_rows(key, id, rows, written);
         if writes && let Some(cached) = self.entities.loaded(key) {
             cached.in_flight = true;
             cached.failures = 0;

@@ -81,6 +81,7 @@ impl Actor {
             entities: EntityCache::new(ctx.entities_max),
             cache_budget: CacheBudget::new(Arc::clone(&ctx.memory), group.id()),
             fetcher: Default::default(),
+            cold_lookups: Vec::new(),
             ready: Default::default(),
             pending: Default::default(),
             early_offers: Default::default(),

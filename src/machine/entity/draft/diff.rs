@@ -8,10 +8,12 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::{Feature, record};
 
 use super::{Draft, PendingHistory};
 use crate::entity::row::Row;
+use crate::entity::rows::Rows;
 use crate::entity::{Due, DueKind, Run, Schedule};
 use crate::entity::{archival, calls, deadline, permits, tasks, usage, visibility};
 use crate::time::nanos;
@@ -114,7 +116,7 @@ impl Draft<'_> {
     }
 
     /// Updates the run's index of due times for the activities, timers and Nexus operations that changed.
-    fn index_due(&mut self, run_id: &str) {
+    pub(super) fn index_due(&mut self, run_id: &str) {
         let Some(run) = self.entity.runs.get_mut(run_id) else { return };
         let activities = run.activities.changes().map(|(id, before, now)| {
             let due = |activity: &record::Activity| activity::due(activity);
@@ -146,6 +148,20 @@ impl Draft<'_> {
     fn run_rows(&self, run_id: &str, writing: PendingHistory, rows: &mut Vec<Row>) {
         let Some(run) = self.entity.runs.get(run_id) else { return };
         let before = self.before.runs.get(run_id).map(|run| &**run);
+        self.own_rows(run, writing, rows);
+        let call = |operation| nexus::pending_call(run, operation);
+        for (operation_before, operation) in visible_changes(&run.nexus_operations, before.is_none()) {
+            calls::change(operation_before.and_then(call), operation.and_then(call), rows);
+        }
+        self.task_rows(before, run, rows);
+        permits::change(before, run, rows);
+        self.visibility_row(before, run, rows);
+        archive_due_rows(&run.id, before.map_or(0, |run| run.head.archive_due), run.head.archive_due, rows);
+    }
+
+    /// Adds the changes of the run's history and state, without the rows that are derived from them.
+    pub(super) fn own_rows(&self, run: &Run, writing: PendingHistory, rows: &mut Vec<Row>) {
+        let (run_id, before) = (run.id.as_str(), self.before.any_run(&run.id));
         for events in writing.finished {
             let first_event_id = events.first().map_or(0, |event| event.event_id);
             rows.push(Row::History { run_id: run_id.to_string(), first_event_id, events });
@@ -175,10 +191,6 @@ impl Draft<'_> {
         for (id, operation) in run.nexus_operations.writes() {
             rows.push(Row::NexusOperation { run_id: run_id(), scheduled_event_id: *id, operation });
         }
-        for (_, before, now) in run.nexus_operations.changes() {
-            let call = |operation| nexus::pending_call(run, operation);
-            calls::change(before.and_then(call), now.and_then(call), rows);
-        }
         for (arrival, event) in run.buffered.writes() {
             rows.push(Row::Buffered { run_id: run_id(), arrival: *arrival, event });
         }
@@ -192,10 +204,7 @@ impl Draft<'_> {
         for (number, callback) in run.callbacks.writes() {
             rows.push(Row::Callback { run_id: run_id(), number: *number, callback });
         }
-        self.task_rows(before, run, rows);
-        permits::change(before, run, rows);
-        self.visibility_row(before, run, rows);
-        archive_due_rows(&run.id, before.map_or(0, |run| run.head.archive_due), run.head.archive_due, rows);
+        rows.extend(writing.cold);
     }
 
     fn task_rows(&self, before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
@@ -209,7 +218,7 @@ impl Draft<'_> {
         }
         // Otherwise only changed activities need to be compared. Pausing the run, unpausing it or changing its
         // priority also affects the backlog rows, but each of those operations modifies every offered activity.
-        for (_, activity_before, activity) in now.activities.changes() {
+        for (activity_before, activity) in visible_changes(&now.activities, before.is_none()) {
             let offer = |run: &Run, activity: &record::Activity| tasks::of_activity(workflow_id, run, activity);
             let offered_before = activity_before.and_then(|activity| offer(before.unwrap_or(now), activity));
             tasks::change(offered_before, activity.and_then(|activity| offer(now, activity)), rows);
@@ -280,10 +289,12 @@ impl Draft<'_> {
         }
     }
 
-    /// Deletes the entity record if there is no current run, schedule, quarantine, message, receipt or due callback.
+    /// Deletes the entity record if there is no run, schedule, quarantine, message, receipt or due callback.
     fn drop_empty_record(&mut self) {
         let entity = &mut self.entity;
-        let empty = |record: &record::Entity| record.current_run_id.is_empty() && record.quarantined.is_empty();
+        let empty = |record: &record::Entity| {
+            record.current_run_id.is_empty() && record.staging.is_none() && record.quarantined.is_empty()
+        };
         if entity.schedule.is_none()
             && entity.sends.is_empty()
             && entity.receipts.is_empty()
@@ -301,8 +312,9 @@ impl Draft<'_> {
     fn deadline_rows(&mut self, rows: &mut Vec<Row>) {
         let earliest = deadline::durable(&self.entity);
         let Some(record) = &mut self.entity.record else { return };
+        let is_open = matches!(record.current_status(), Status::Running | Status::Paused);
         let current = &record.current_run_id;
-        if !current.is_empty() && !self.entity.runs.contains_key(current) {
+        if is_open && !current.is_empty() && !self.entity.runs.contains_key(current) {
             return;
         }
         let row = record.deadline_row;
@@ -323,6 +335,14 @@ impl Draft<'_> {
         }
         record.deadline_row = due;
     }
+}
+
+/// Iterates over the changed rows as `(old value, new value)`. For a run that has just become visible, all rows are new,
+/// even those that were stored while it was staged.
+fn visible_changes<V: Clone>(rows: &Rows<i64, V>, is_new: bool) -> impl Iterator<Item = (Option<&V>, Option<&V>)> {
+    let all = is_new.then(|| rows.iter().map(|(_, row)| (None, Some(row))));
+    let changed = (!is_new).then(|| rows.changes().map(|(_, before, now)| (before, now)));
+    all.into_iter().flatten().chain(changed.into_iter().flatten())
 }
 
 /// Compares the backlog rows of all activities, after a change of the run that affects each of them.

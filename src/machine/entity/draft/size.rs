@@ -21,7 +21,7 @@ impl Draft<'_> {
         let run_ids: Vec<String> = self.writing.keys().cloned().collect();
         for run_id in run_ids {
             let growth = self.growth(&run_id);
-            let before = self.before.runs.get(&run_id).map_or(0, |run| run.head.state_bytes);
+            let before = self.before.any_run(&run_id).map_or(0, |run| run.head.state_bytes);
             self.raw_run_mut(&run_id).head.state_bytes = before.saturating_add(growth).max(0);
         }
     }
@@ -39,7 +39,7 @@ impl Draft<'_> {
             let size = |row: Option<&_>| row.map_or(0, |_| bytes(request_id.len()));
             size(now) - size(before)
         });
-        let fields = match self.before.runs.get(run_id) {
+        let fields = match self.before.any_run(run_id) {
             Some(before) if Arc::ptr_eq(&before.fields, &run.fields) => 0,
             Some(before) => bytes(run.fields.encoded_len()) - bytes(before.fields.encoded_len()),
             None => bytes(run.fields.encoded_len()),

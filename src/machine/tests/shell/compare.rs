@@ -84,7 +84,9 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
         let accepted = run.updates.iter().filter(|(_, update)| update.accepted_event_id != 0);
         accepted.map(|(id, update)| (id.clone(), *update)).collect::<Vec<_>>()
     };
-    assert_eq!(accepted(run), accepted(&replayed), "updates");
+    let (resident, cold): (Vec<_>, Vec<_>) =
+        accepted(&replayed).into_iter().partition(|(id, _)| run.updates.contains(id));
+    assert_eq!((accepted(run), run.head.cold_updates), (resident, cold.len() as u64), "updates");
 }
 
 /// Returns the run's head without the fields that history does not record.
@@ -98,6 +100,8 @@ fn replayable_head(run: &Run) -> record::Head {
         archive_records_key: String::new(),
         expired_retention: 0,
         counted_bytes: 0,
+        cold_signals: 0,
+        cold_updates: 0,
         task_id_base: 0,
         transitions: 0,
         sticky: None,

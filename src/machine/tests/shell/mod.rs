@@ -14,13 +14,14 @@
 pub mod compare;
 pub mod lookup;
 pub mod print;
+mod staging;
 pub mod store;
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::entity::load::{Loader, runs_needed};
 use bristlecone_machine::entity::row::TaskKey;
+use bristlecone_machine::entity::{ReceiptKey, cold};
 use bristlecone_machine::schedule::Missed;
 use bristlecone_machine::{
     Deadlines, Entity, Limits, Namespace, Row, StepContext, UpdateStateChange, check, deadline, step,
@@ -105,6 +106,12 @@ impl Shell {
         });
         let needed = runs_needed(&input, slot.entity.record.as_ref());
         slot.load(&needed);
+        let look_up = |(run_id, id): (String, _)| {
+            let row = slot.store.cold_row(&run_id, &id);
+            (run_id, id, row)
+        };
+        let lookups = cold::missing(&slot.entity, &input).into_iter().map(look_up).collect();
+        cold::insert(&mut slot.entity, lookups);
         let other = Namespace { id: "other-namespace-id".into(), name: "other".into(), ..Namespace::default() };
         let ctx = StepContext {
             now: bristlecone_machine::time::RealTime(self.now),
@@ -266,7 +273,7 @@ impl Shell {
 impl EntitySlot {
     /// Loads those of the runs that are not in memory yet.
     fn load(&mut self, run_ids: &[String]) {
-        let missing: Vec<_> = run_ids.iter().filter(|id| !self.entity.runs.contains_key(*id)).collect();
+        let missing: Vec<_> = run_ids.iter().filter(|id| self.entity.any_run(id).is_none()).collect();
         if missing.is_empty() {
             return;
         }

@@ -216,6 +216,7 @@ fn row_lines(row: &Row) -> Vec<String> {
             )],
             None => vec![format!("-update {update_id}")],
         },
+        Row::Cold { id, .. } => vec![format!("+cold {id:?}")],
         Row::SignalRequest { request_id, request, .. } => {
             vec![format!("{}signal request {request_id}", sign(request.is_some()))]
         }

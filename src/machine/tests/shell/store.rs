@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bristlecone_machine::callback;
 use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::entity::calls::{CallKey, CallKind};
+use bristlecone_machine::entity::cold::ColdId;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Entity, Row};
 use bristlecone_proto::record;
@@ -30,6 +31,7 @@ enum Key {
     Buffered(i64),
     SignalRequest(String),
     Update(String),
+    Cold(ColdId),
     Callback(i64),
     DueCallback(String, i64),
     CallbackResult(String, i64),
@@ -100,6 +102,11 @@ impl Store {
 
     pub fn run_rows(&self, run_id: &str) -> Vec<Row> {
         self.rows.iter().filter(|((run, _), _)| run == run_id).map(|(_, row)| row.clone()).collect()
+    }
+
+    pub fn cold_row(&self, run_id: &str, id: &ColdId) -> Option<record::Update> {
+        let row = self.rows.get(&(run_id.to_string(), Key::Cold(id.clone())))?;
+        if let Row::Cold { update, .. } = row { Some(*update) } else { None }
     }
 
     pub fn run_ids(&self) -> Vec<String> {
@@ -192,6 +199,7 @@ fn locate(row: &Row) -> (String, Key, bool) {
         Row::SignalRequest { run_id, request_id, request } => {
             of(run_id, Key::SignalRequest(request_id.clone()), request.is_some())
         }
+        Row::Cold { run_id, id, .. } => of(run_id, Key::Cold(id.clone()), true),
         Row::Callback { run_id, number, callback } => of(run_id, Key::Callback(*number), callback.is_some()),
         Row::DueCallback { run_id, number, callback } => {
             (String::new(), Key::DueCallback(run_id.clone(), *number), callback.is_some())

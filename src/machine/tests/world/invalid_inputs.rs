@@ -37,7 +37,12 @@ pub fn input(kind: u8, run_id: &str) -> Kind {
         }),
         6 => Kind::Describe(DescribeWorkflowExecutionRequest { execution: execution(), ..Default::default() }),
         7 => Kind::ResetSticky(ResetStickyTaskQueueRequest::default()),
-        8 => Kind::HistoryHead(HistoryHead { execution: execution(), with_virtual_events: true, with_start: true }),
+        8 => Kind::HistoryHead(HistoryHead {
+            execution: execution(),
+            with_virtual_events: true,
+            with_start: true,
+            paging: None,
+        }),
         9 => Kind::Query(QueryWorkflowRequest { execution: execution(), ..Default::default() }),
         10 => Kind::CompleteWorkflowTask(CompleteWorkflowTask::default()),
         11 => Kind::CompleteWorkflowTask(CompleteWorkflowTask { token: token(), request: Some(Default::default()) }),

@@ -44,6 +44,7 @@ const STICKY: &str = "sticky";
 #[derive(Debug, Default)]
 pub struct World {
     shell: Shell,
+    stages_resets: bool,
     /// Every token that was ever issued. Used ones are kept, to model late and duplicate responses.
     workflow_tokens: Vec<WorkflowTaskToken>,
     activity_tokens: Vec<ActivityTaskToken>,

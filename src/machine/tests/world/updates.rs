@@ -57,7 +57,17 @@ impl World {
             ..ResetWorkflowExecutionRequest::default()
         };
         let runs = self.shell.histories(&workflow_id, &run_id);
-        self.send(&workflow_id, input::Kind::Reset(Reset { request: Some(reset), runs, ..Reset::default() }));
+        let reset = Reset { request: Some(reset), runs, ..Reset::default() };
+        let staged = self.stages_resets.then(|| self.shell.stage(&workflow_id, &reset)).flatten();
+        self.send(&workflow_id, input::Kind::Reset(staged.unwrap_or(reset)));
+        self.shell.discard_staged(&workflow_id);
+    }
+
+    /// Returns a world that treats every run as a large one: resets are staged, and all ids go to cold rows.
+    pub fn with_large_runs() -> Self {
+        let mut world = Self { stages_resets: true, ..Self::default() };
+        world.shell.limits.resident_ids_max = 0;
+        world
     }
 }
 

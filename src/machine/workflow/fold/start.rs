@@ -80,6 +80,7 @@ pub fn assemble(
         buffered: Rows::default(),
         signal_requests: Rows::default(),
         updates: Rows::default(),
+        cold: Rows::default(),
         callbacks: Rows::default(),
         activity_ids: Rows::default(),
         timer_ids: Rows::default(),

@@ -25,8 +25,11 @@ use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 
 use crate::entity::draft::Draft;
-use crate::workflow::event;
+use crate::workflow::{event, update};
 use crate::{nexus, reply};
+
+/// Maximum number of updates that wait in the new run, which keeps them in memory. Equal to the default event limit.
+const UPDATES_MAX: usize = 51_200;
 
 /// The kinds of events that the request excludes from being reapplied.
 struct Excluded {
@@ -36,20 +39,57 @@ struct Excluded {
     everything: bool,
 }
 
-/// Adds the eligible events in `after` to the new run. Rejects the reset if they exceed the history's event limit.
+/// Reduces an event from after the reset point to what the reset needs. Returns `None` if it cannot be reapplied.
+pub fn abridge(
+    event: HistoryEvent,
+    request: &ResetWorkflowExecutionRequest,
+    in_base_run: bool,
+) -> Option<HistoryEvent> {
+    let excluded = excluded(request);
+    let is_inherited = |event_id: i64| event_id < request.workflow_task_finish_event_id;
+    let is_needed = match event.attributes.as_ref()? {
+        A::WorkflowExecutionStartedEventAttributes(_) => {
+            let attributes = Some(A::WorkflowExecutionStartedEventAttributes(Default::default()));
+            return Some(HistoryEvent { event_id: event.event_id, attributes, ..HistoryEvent::default() });
+        }
+        A::WorkflowExecutionSignaledEventAttributes(_) => !excluded.signals,
+        A::WorkflowExecutionOptionsUpdatedEventAttributes(_) => true,
+        A::NexusOperationStartedEventAttributes(a) => !excluded.nexus && is_inherited(a.scheduled_event_id),
+        other => {
+            (!excluded.updates && update_request(&event).is_some())
+                || (!excluded.nexus && nexus::closed_by(other).is_some_and(|(id, _)| is_inherited(id)))
+                || (in_base_run && initiated_child(other).is_some_and(is_inherited))
+        }
+    };
+    (is_needed && !excluded.everything).then_some(event)
+}
+
+/// Returns the request of the update that an event admits or accepts.
+pub(crate) fn update_request(event: &HistoryEvent) -> Option<&Request> {
+    match event.attributes.as_ref()? {
+        A::WorkflowExecutionUpdateAdmittedEventAttributes(a) => a.request.as_ref(),
+        A::WorkflowExecutionUpdateAcceptedEventAttributes(a) => a.accepted_request.as_ref(),
+        _ => None,
+    }
+}
+
+/// Adds the eligible events in `after` to the new run. `count` events have been reapplied before, and the new total is
+/// returned. `in_base_run` says whether the first event is one of the base run. Event ids restart in each successor run,
+/// so its child events refer to different children.
+///
+/// Rejects the reset if the total exceeds the history's event limit, or if too many updates would wait for a worker.
 pub(super) fn reapply(
     draft: &mut Draft<'_>,
     run_id: &str,
     after: Vec<HistoryEvent>,
     request: &ResetWorkflowExecutionRequest,
-) -> Result<(), Rejection> {
+    (mut in_base_run, mut count): (bool, i64),
+) -> Result<i64, Rejection> {
     let excluded = excluded(request);
     if excluded.everything {
-        return Ok(());
+        return Ok(count);
     }
-    let (mut count, limit) = (0, draft.ctx().limits.history_events_max);
-    // Event ids restart in each successor run, so its child events refer to different children.
-    let mut in_base_run = true;
+    let limit = draft.ctx().limits.history_events_max;
     for event in after {
         let Some(attributes) = &event.attributes else { continue };
         let copy = match attributes {
@@ -87,7 +127,11 @@ pub(super) fn reapply(
             draft.add_event(run_id, event);
         }
     }
-    Ok(())
+    if update::in_flight(draft.run(run_id)) > UPDATES_MAX {
+        let message = format!("the reset would reapply more than {UPDATES_MAX} updates; exclude updates from it");
+        return Err(reply::invalid_argument(message));
+    }
+    Ok(count)
 }
 
 /// Returns whether the request excludes all events, including child events.
@@ -120,7 +164,7 @@ fn admitted(
 ) -> Option<A> {
     let request = request?;
     let id = &request.meta.as_ref()?.update_id;
-    if draft.run(run_id).updates.contains(id) {
+    if draft.run(run_id).update(id).is_some() {
         return None;
     }
     let attributes =
@@ -139,6 +183,20 @@ fn advances_nexus_operation(draft: &Draft<'_>, run_id: &str, attributes: &A) -> 
         }
         other => nexus::closed_by(other).is_some_and(|(id, request_id)| pending(id, request_id).is_some()),
     }
+}
+
+/// Returns the event that initiated the child whose start or close `attributes` record.
+fn initiated_child(attributes: &A) -> Option<i64> {
+    Some(match attributes {
+        A::StartChildWorkflowExecutionFailedEventAttributes(a) => a.initiated_event_id,
+        A::ChildWorkflowExecutionStartedEventAttributes(a) => a.initiated_event_id,
+        A::ChildWorkflowExecutionCompletedEventAttributes(a) => a.initiated_event_id,
+        A::ChildWorkflowExecutionFailedEventAttributes(a) => a.initiated_event_id,
+        A::ChildWorkflowExecutionCanceledEventAttributes(a) => a.initiated_event_id,
+        A::ChildWorkflowExecutionTimedOutEventAttributes(a) => a.initiated_event_id,
+        A::ChildWorkflowExecutionTerminatedEventAttributes(a) => a.initiated_event_id,
+        _ => return None,
+    })
 }
 
 /// Copies a child's start or close event if the child is pending in the new run.

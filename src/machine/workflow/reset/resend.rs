@@ -3,23 +3,30 @@
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 
-use bristlecone_proto::entity::{CancelExternal, EntityId, RunRef, SignalExternal, input};
+use bristlecone_proto::entity::{CancelExternal, EntityId, Rejection, RunRef, SignalExternal, input};
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
 use crate::entity::draft::Draft;
-use crate::entity::ids;
+use crate::entity::{Run, ids, staging};
 use crate::workflow::child;
 use crate::workflow::command::start_child;
 
+/// Returns the ids of the events that initiated the run's unanswered requests to other workflows.
+pub(crate) fn unanswered(run: &Run) -> BTreeSet<i64> {
+    let children = run.children.iter().filter(|(_, child)| child.started_event_id == 0).map(|(id, _)| *id);
+    children.chain(run.external_signals.iter().chain(run.external_cancels.iter()).map(|(id, _)| *id)).collect()
+}
+
 /// Resends each pending request from the new run. A `StartChild` that is still in flight is not resent, because its
-/// reply is redirected to the new run.
-pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
+/// reply is redirected to the new run. `staged` has the initiated events that earlier steps wrote, by ascending id.
+pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str, staged: &[HistoryEvent]) -> Result<(), Rejection> {
     let (run, in_flight) = (draft.run(run_id), child::starts_of_reset_runs(draft));
-    let children = run.children.iter().filter(|(id, child)| child.started_event_id == 0 && !in_flight.contains(id));
-    let externals = run.external_signals.iter().chain(run.external_cancels.iter());
-    let pending: BTreeSet<i64> = children.map(|(id, _)| *id).chain(externals.map(|(id, _)| *id)).collect();
+    let mut pending = unanswered(run);
+    pending.retain(|id| !run.children.contains(id) || !in_flight.contains(id));
     for id in pending {
-        let Some(event) = draft.new_event(run_id, id).cloned() else { continue };
+        let earlier = || staged.get(staged.binary_search_by_key(&id, |event| event.event_id).ok()?);
+        let event = draft.new_event(run_id, id).or_else(earlier).cloned().ok_or_else(staging::gone)?;
         let sender = || Some(RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() });
         match &event.attributes {
             Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(a)) => {
@@ -56,6 +63,7 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
             _ => {}
         }
     }
+    Ok(())
 }
 
 /// Returns the target of an initiated event. An empty namespace name means the run's own namespace.

@@ -96,7 +96,7 @@ fn check_limits(run: &Run, request: &Request, limits: &Limits) -> Result<(), Rej
 /// Fails with `FAILED_PRECONDITION` if the limit is reached.
 pub(super) fn check_total(run: &Run, limits: &Limits) -> Result<(), Rejection> {
     let limit = limits.updates_max;
-    if limit == 0 || run.admitted.len() + run.updates.len() < limit {
+    if limit == 0 || run.update_count() < limit {
         return Ok(());
     }
     Err(reply::failed_precondition(format!(

@@ -135,7 +135,7 @@ fn state(draft: &Draft<'_>, run_id: &str, id: &str) -> State {
     if let Some(update) = run.admitted.iter().find(|update| update.id == id) {
         return if update.sent { State::Sent } else { State::Admitted };
     }
-    match run.updates.get(&id.to_string()) {
+    match run.update(id) {
         None => State::Unknown,
         Some(update) if is_new(update.completed_event_id) => State::ProvisionallyCompleted,
         Some(update) if update.completed_event_id != 0 => State::Completed,

@@ -216,7 +216,7 @@ fn started_event(ctx: &StepContext<'_>, run: &Run, worker: Worker<'_>, routed: O
         reasons.push(SuggestContinueAsNewReason::TooManyHistoryEvents.into());
     }
     let threshold = (ctx.limits.updates_max * ctx.limits.updates_suggest as usize).div_ceil(1_000);
-    if threshold > 0 && run.admitted.len() + run.updates.len() >= threshold {
+    if threshold > 0 && run.update_count() >= threshold {
         reasons.push(SuggestContinueAsNewReason::TooManyUpdates.into());
     }
     let attributes = WorkflowTaskStartedEventAttributes {

@@ -49,6 +49,12 @@ pub fn run_rows(slot: Slot, run_id: &str) -> KeyRange {
     Prefix::new(slot, 0x10).with(&Id::new(run_id)).range()
 }
 
+/// Returns the range of the rows that are loaded with a run, which excludes its cold rows.
+pub fn loaded_run_rows(slot: Slot, run_id: &str) -> KeyRange {
+    let run = Prefix::new(slot, 0x10).with(&Id::new(run_id));
+    KeyRange::new(run.0.clone(), run.with(&0x80_u8).0)
+}
+
 /// Returns the range of a run's event batches that start at or after `first_event`.
 pub fn history_from(slot: Slot, run_id: &str, first_event: i64) -> KeyRange {
     let run = Prefix::new(slot, 0x11).with(&Id::new(run_id));

@@ -15,7 +15,7 @@ use crate::loader::WrittenHistory;
 use crate::metadata::NamespaceEntry;
 use crate::shard::actor::Actor;
 use crate::shard::erase::Target;
-use crate::shard::limits::Unwritable;
+use crate::shard::limits::{BatchLimits, Unwritable};
 use crate::shard::memory::check_growth;
 use crate::shard::{CallError, EntityKey};
 
@@ -76,12 +76,11 @@ impl Actor {
         input: &Input,
         step: Step,
         namespace: &NamespaceEntry,
-        quotas: QuotaSettings,
+        (limits, quotas): (BatchLimits, QuotaSettings),
     ) -> Result<(Step, Vec<WrittenHistory>), CallError> {
         if step.rows.is_empty() {
             return Ok((step, Vec::new()));
         }
-        let limits = self.proposer.limits();
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let batch = self.pending.rows();
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
@@ -118,7 +117,7 @@ impl Actor {
         }
         tracing::warn!(namespace_id = key.namespace_id(), %error, "input rejected: its step exceeds a storage limit");
         let rejection = reply::invalid_argument(match (&input.kind, &error) {
-            (Some(Kind::Reset(_)), Unwritable::TooLarge { .. }) => {
+            (Some(Kind::Reset(reset)), Unwritable::TooLarge { .. }) if reset.staged.is_none() => {
                 "The history up to the reset point is too large to be copied.".to_string()
             }
             _ => format!("The request exceeds a storage limit ({error})."),

@@ -124,6 +124,7 @@ impl Commands {
                 execution: self.execution(line),
                 with_virtual_events: line.has("virtual"),
                 with_start: line.has("virtual") || line.has("start"),
+                paging: None,
             }),
             "update" => Kind::Update(self.update(line)),
             "poll-update" => Kind::PollUpdate(PollWorkflowExecutionUpdateRequest {

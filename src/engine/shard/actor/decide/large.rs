@@ -1,0 +1,66 @@
+//! Gives steps what the entity's state lacks in a large run: its cold rows, and the newest events for its reset.
+
+use std::collections::BTreeSet;
+
+use bristlecone_machine::entity::cold;
+use bristlecone_proto::entity::Reset;
+use bristlecone_proto::temporal::api::history::v1::History;
+use prost::Message;
+
+use crate::shard::EntityKey;
+use crate::shard::actor::Actor;
+use crate::shard::mailbox::{Body, ShardMessage};
+
+/// One read looks up the cold rows of further waiting messages until it has this many.
+const LOOKUPS_PER_READ: usize = 1_024;
+
+impl Actor {
+    /// Blocks the entity if the message needs cold rows that have not been looked up. Returns whether it must wait.
+    pub(super) fn needs_cold_rows(&mut self, key: &EntityKey, message: &ShardMessage) -> bool {
+        let (Body::Input { input, .. }, Some(cached)) = (&message.body, self.entities.loaded(key)) else {
+            return false;
+        };
+        if cold::missing(&cached.entity, input).is_empty() {
+            return false;
+        }
+        self.entities.block(key);
+        self.cold_lookups.push(key.clone());
+        true
+    }
+
+    /// Requests the cold rows for the messages that wait for each such entity. An entity with a change in the pending
+    /// batch waits for the next call, because the store may lack some of its rows.
+    pub(in crate::shard::actor) fn request_cold_rows(&mut self) {
+        for key in std::mem::take(&mut self.cold_lookups) {
+            let Some((cached, waiting)) = self.entities.blocked(&key) else { continue };
+            if cached.in_flight {
+                self.cold_lookups.push(key);
+                continue;
+            }
+            cold::trim(&mut cached.entity);
+            let mut wanted = BTreeSet::new();
+            for message in waiting {
+                if let Body::Input { input, .. } = &message.body
+                    && wanted.len() < LOOKUPS_PER_READ
+                {
+                    wanted.extend(cold::missing(&cached.entity, input));
+                }
+            }
+            self.fetcher.request_cold_rows(key, cached.entity.id.clone(), wanted.into_iter().collect());
+        }
+    }
+
+    /// Appends the events that an open run has gained since a reset read its history, if they are still cached.
+    /// Otherwise a busy workflow would outrun every attempt to reset it.
+    pub(super) fn add_recent_events(&mut self, key: &EntityKey, reset: &mut Reset) {
+        let (Some(history), Some(cached)) = (reset.runs.last_mut(), self.entities.loaded(key)) else { return };
+        let Some(run) = cached.entity.runs.get(&history.run_id).filter(|run| run.is_running()) else { return };
+        let last = history.batches.last().and_then(|batch| History::decode(batch.clone()).ok()?.events.pop());
+        let (first, end) = (last.map_or(i64::MAX, |event| event.event_id + 1), run.head.next_event_id);
+        if first < end
+            && let Some((batches, _)) = cached.recent.page(&run.id, first, end, i64::MAX)
+        {
+            history.batches.extend(batches);
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Changes, publishes and discards the staged run; see `entity/staging.rs`.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use bristlecone_proto::entity::{Rejection, Reply};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+
+use super::Draft;
+use crate::entity::usage;
+use crate::workflow::{fold, rebuild};
+use crate::{Step, budget, reply};
+
+impl Draft<'_> {
+    /// Returns the progress of the staged run, if there is one.
+    pub fn staging(&self) -> Option<&record::Staging> {
+        self.record()?.staging.as_deref()
+    }
+
+    /// Returns the progress of the staged run for modification. There must be one.
+    pub fn staging_mut(&mut self) -> &mut record::Staging {
+        self.record_mut().staging.as_mut().expect("the caller has found the staging")
+    }
+
+    /// Lets this step change the staged run like any other, and end with [`Draft::finish_chunk`] or
+    /// [`Draft::publish_staged`]. Before the first chunk, the run is created from `first_event`.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if that event starts no run of this workflow, and `DATA_LOSS` if the run's rows are missing.
+    pub fn open_staged(&mut self, first_event: Option<&HistoryEvent>) -> Result<(), Rejection> {
+        let (run_id, chunks) = (self.staging_mut().run_id.clone(), self.staging_mut().chunks);
+        let run = if chunks == 0 {
+            let run = first_event.and_then(|event| fold::start::run(&run_id, event, self.ctx.limits));
+            let run = run.filter(|run| run.started.workflow_id == self.entity.id.encoded_id);
+            let mut run = run.ok_or_else(|| reply::invalid_argument("the history does not start this workflow"))?;
+            run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
+            run.head.is_staged = true;
+            Arc::new(run)
+        } else {
+            let run = self.entity.staged.take().filter(|run| run.id == run_id);
+            run.ok_or_else(|| reply::plain(reply::code::DATA_LOSS, "the staged run cannot be loaded"))?
+        };
+        self.entity.runs.insert(run_id.clone(), run);
+        self.begin_quietly(&run_id);
+        Ok(())
+    }
+
+    /// Folds a batch of another history's events, and appends it unchanged.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if the batch is empty or its ids do not continue the history.
+    pub fn append_copies(&mut self, run_id: &str, batch: Vec<HistoryEvent>) -> Result<(), Rejection> {
+        self.spend(batch.len() * budget::EVENT_WORK);
+        let limits = self.ctx.limits;
+        let (run, writing) = self.run_and_history(run_id);
+        if batch.is_empty() || batch.iter().zip(run.head.next_event_id..).any(|(event, id)| event.event_id != id) {
+            return Err(reply::invalid_argument("the events do not continue the staged history"));
+        }
+        rebuild::fold_batch(run, &batch, limits, &mut writing.deferred);
+        writing.finished.push(batch);
+        Ok(())
+    }
+
+    /// Applies the deferred effects of the events that were folded into the run.
+    pub fn finish_folding(&mut self, run_id: &str) {
+        let (run, writing) = self.run_and_history(run_id);
+        writing.deferred.finish(run);
+    }
+
+    /// Ends a step that has changed only the staged run. Writes its own rows, but none that would make it visible.
+    pub fn finish_chunk(mut self, run_id: &str, reply: Reply) -> Step {
+        self.flush_buffer_for_task(run_id);
+        self.end_batch(run_id);
+        self.finish_folding(run_id);
+        self.move_out_ids(run_id);
+        self.update_state_sizes();
+        self.index_due(run_id);
+        self.staging_mut().counted_bytes = usage::run_bytes(&self.run(run_id).head);
+        let (writing, mut rows) = (self.writing.remove(run_id).unwrap_or_default(), Vec::new());
+        self.own_rows(self.run(run_id), writing, &mut rows);
+        self.spend(rows.len() * budget::ROW_WORK);
+        self.entity.staged = self.entity.runs.remove(run_id);
+        let mut step = self.seal(reply);
+        step.rows.append(&mut rows);
+        step
+    }
+
+    /// Makes the opened staged run the current run. The previous current run must be closed, at the latest in this
+    /// step. From here on, the step treats the run as one that it has created.
+    pub fn publish_staged(&mut self) {
+        let Some(staging) = self.record_mut().staging.take() else { return };
+        let run = self.run_mut(&staging.run_id);
+        run.head.is_staged = false;
+        let first_run_id = run.started.first_execution_run_id.clone();
+        let record = self.record_mut();
+        (record.current_run_id, record.first_run_id) = (staging.run_id, first_run_id);
+    }
+
+    /// Deletes the staged run, if there is one. It need not be loaded.
+    pub fn discard_staging(&mut self) {
+        if let Some(staging) = self.entity.record.as_mut().and_then(|record| record.staging.take()) {
+            self.entity.staged = None;
+            self.purged.push(staging.run_id);
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Staging: writes a run in chunks, for a history that is too large for one step.
+//!
+//! # Contract
+//! A sender reads a history from a *source* and passes it on in [`Stage`] inputs. Each chunk is folded into the staged
+//! run, whose history and state rows are written as those of any run. But it has no visibility record, task, deadline
+//! or call, it is not the current run, and it is kept apart from [`Entity::runs`](crate::Entity::runs), so no request
+//! can see it. One later step *publishes* it with [`Draft::publish_staged`]. Only that step, and [`Stage::reapply`],
+//! know what the run is for.
+//!
+//! An entity stages at most one run. Its record names that run, and says where to continue reading:
+//!
+//! | event | outcome |
+//! |---|---|
+//! | a chunk is repeated, or two senders race | a chunk has an effect only if it is the next one |
+//! | the sender crashes or times out | any sender with the same source continues at the cursor |
+//! | nobody continues | a wake discards the run after ten minutes |
+//! | a sender has another source | it is rejected as busy, unless the staging has stalled; then it replaces it |
+//! | the source run or the namespace is deleted | the same step discards the run |
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use bristlecone_proto::entity::reply::Kind;
+use bristlecone_proto::entity::{Rejection, Reply, Stage, StageProgress};
+use bristlecone_proto::temporal::api::history::v1::History;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::{Feature, record};
+
+use crate::entity::draft::Draft;
+use crate::time::{NANOS_PER_MS, UnixNanos};
+use crate::workflow::reset;
+use crate::{Step, reply};
+
+/// A staged run is discarded this long after its last chunk.
+const EXPIRY_NANOS: i64 = 600_000 * NANOS_PER_MS;
+/// Another source may replace it after this long, which is enough for its sender to outlast a failover.
+const STALLED_NANOS: i64 = 10_000 * NANOS_PER_MS;
+
+/// Handles `Stage`. Idempotent.
+pub(crate) fn stage(mut draft: Draft<'_>, input: &Stage) -> Step {
+    if !draft.ctx().has_feature(Feature::LargeRuns) {
+        let message = "the shard has not learned of the cluster's feature level yet; retry";
+        return draft.reject(reply::plain(reply::code::UNAVAILABLE, message));
+    }
+    if input.run_id.is_empty() {
+        return begin(draft, input);
+    }
+    let Some(staging) = draft.staging().filter(|staging| staging.run_id == input.run_id) else {
+        return draft.reject(gone());
+    };
+    let reply = progress(&draft);
+    if input.discard {
+        draft.discard_staging();
+        return draft.finish(reply);
+    }
+    if input.chunk != staging.chunks {
+        return draft.unchanged(reply);
+    }
+    match add_chunk(&mut draft, input) {
+        Ok(()) => {
+            let reply = progress(&draft);
+            draft.finish_chunk(&input.run_id, reply)
+        }
+        Err(rejection) => draft.reject(rejection),
+    }
+}
+
+/// Returns when the staged run is discarded unless it gets another chunk, in real time.
+pub(crate) fn expiry(staging: &record::Staging) -> UnixNanos {
+    staging.progress_time.saturating_add(EXPIRY_NANOS)
+}
+
+/// Returns the error for a sender whose staged run was discarded or published. It must begin again.
+pub(crate) fn gone() -> Rejection {
+    reply::plain(reply::code::ABORTED, "the staged run has changed, or no longer exists")
+}
+
+fn begin(mut draft: Draft<'_>, input: &Stage) -> Step {
+    let now = draft.ctx().now.0;
+    match draft.staging() {
+        Some(staging) if staging.source == input.source => {
+            let reply = progress(&draft);
+            return draft.unchanged(reply);
+        }
+        Some(staging) if now < staging.progress_time.saturating_add(STALLED_NANOS) => {
+            return draft.reject(reply::busy_workflow("another reset of this workflow is in progress"));
+        }
+        Some(_) | None => draft.discard_staging(),
+    }
+    if !input.source_run_id.is_empty()
+        && let Err(rejection) = draft.find_run(&input.source_run_id)
+    {
+        return draft.reject(rejection);
+    }
+    let staging = record::Staging {
+        run_id: draft.new_run_id(),
+        source: input.source,
+        source_run_id: input.source_run_id.clone(),
+        progress_time: now,
+        ..record::Staging::default()
+    };
+    draft.record_mut().staging = Some(staging.into());
+    let reply = progress(&draft);
+    draft.finish(reply)
+}
+
+fn add_chunk(draft: &mut Draft<'_>, input: &Stage) -> Result<(), Rejection> {
+    let run_id = &input.run_id;
+    draft.open_staged(input.batches.first().and_then(|batch| batch.events.first()))?;
+    for batch in &input.batches {
+        draft.append_copies(run_id, batch.events.clone())?;
+    }
+    note_started_activities(draft, run_id, &input.batches);
+    if let Some(reapply) = &input.reapply {
+        reset::reapply_to_staged(draft, run_id, reapply)?;
+    }
+    let now = draft.ctx().now.0;
+    let staging = draft.staging_mut();
+    staging.chunks += 1;
+    staging.cursor.clone_from(&input.cursor);
+    staging.progress_time = now;
+    Ok(())
+}
+
+/// Records the started event ids of pending activities, which their rows lack and their close events need.
+fn note_started_activities(draft: &mut Draft<'_>, run_id: &str, batches: &[History]) {
+    let mut started = core::mem::take(&mut draft.staging_mut().started_activities);
+    for event in batches.iter().flat_map(|batch| &batch.events) {
+        if let Some(Attributes::ActivityTaskStartedEventAttributes(a)) = &event.attributes {
+            started.insert(a.scheduled_event_id, event.event_id);
+        }
+    }
+    started.retain(|scheduled_event_id, _| draft.run(run_id).activities.contains(scheduled_event_id));
+    draft.staging_mut().started_activities = started;
+}
+
+fn progress(draft: &Draft<'_>) -> Reply {
+    let (run_id, chunks, cursor) =
+        draft.staging().map_or((String::new(), 0, None), |it| (it.run_id.clone(), it.chunks, it.cursor.clone()));
+    let pending_event_ids = draft.entity().any_run(&run_id).map(reset::unanswered).map_or(Vec::new(), Vec::from_iter);
+    reply::of(Kind::Staged(StageProgress { run_id, chunks, cursor, pending_event_ids }))
+}
