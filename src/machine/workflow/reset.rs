@@ -302,8 +302,8 @@ fn split(histories: Vec<RunEvents>, finish: i64) -> (Vec<Vec<HistoryEvent>>, Vec
     (before, after)
 }
 
-/// Turns a copy of the base run up to the reset point into a run of its own, which inherits the base run's start request
-/// id. `started_activities` maps scheduled event ids to started event ids.
+/// Turns a copy of the base run up to the reset point into a run of its own, which inherits the base run's start
+/// request id. `started_activities` maps scheduled event ids to started event ids.
 fn branch(
     draft: &mut Draft<'_>,
     request: &ResetWorkflowExecutionRequest,
@@ -333,7 +333,7 @@ fn branch(
     Ok(())
 }
 
-/// Makes the new run start now, with task ids above `last_task_id`. Time that was skipped after the reset point is undone.
+/// Makes the new run start now, with task ids above `last_task_id`. Time skipped after the reset point is undone.
 fn restart_clock(draft: &mut Draft<'_>, new_run_id: &str, last_task_id: i64) {
     draft.set_time_offset(draft.run(new_run_id).time_offset());
     let now = draft.now();

@@ -267,9 +267,11 @@ impl<'a> Reader<'a> {
         }
         chunk.push_later(&self.run.run_id, last);
         self.is_at_end = true;
-        match successor {
-            Some(run_id) => self.move_to(run_id, 1).await,
-            None => Ok(()),
+        let Some(run_id) = successor else { return Ok(()) };
+        match self.move_to(run_id, 1).await {
+            // A run can outlive its successors. As in Temporal, the chain then ends with it.
+            Err(rejection) if rejection.code == reply::code::NOT_FOUND => Ok(()),
+            moved => moved,
         }
     }
 

@@ -337,8 +337,8 @@ impl Draft<'_> {
     }
 }
 
-/// Iterates over the changed rows as `(old value, new value)`. For a run that has just become visible, all rows are new,
-/// even those that were stored while it was staged.
+/// Iterates over the changed rows as `(old value, new value)`. For a run that has just become visible, all rows are
+/// new, even those that were stored while it was staged.
 fn visible_changes<V: Clone>(rows: &Rows<i64, V>, is_new: bool) -> impl Iterator<Item = (Option<&V>, Option<&V>)> {
     let all = is_new.then(|| rows.iter().map(|(_, row)| (None, Some(row))));
     let changed = (!is_new).then(|| rows.changes().map(|(_, before, now)| (before, now)));

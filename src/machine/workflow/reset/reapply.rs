@@ -74,8 +74,8 @@ pub(crate) fn update_request(event: &HistoryEvent) -> Option<&Request> {
 }
 
 /// Adds the eligible events in `after` to the new run. `count` events have been reapplied before, and the new total is
-/// returned. `in_base_run` says whether the first event is one of the base run. Event ids restart in each successor run,
-/// so its child events refer to different children.
+/// returned. `in_base_run` says whether the first event is one of the base run. Event ids restart in each successor
+/// run, so its child events refer to different children.
 ///
 /// Rejects the reset if the total exceeds the history's event limit, or if too many updates would wait for a worker.
 pub(super) fn reapply(
