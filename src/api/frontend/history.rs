@@ -397,8 +397,7 @@ fn token_at(entity: &EntityId, end: &HistoryEnd, next_event_id: i64) -> HistoryP
         running: end.running,
         namespace_id: entity.namespace_id.clone(),
         workflow_id: entity.encoded_id.clone(),
-        virtual_events: Vec::new(),
-        archived_close_time: None,
+        ..HistoryPageToken::default()
     }
 }
 

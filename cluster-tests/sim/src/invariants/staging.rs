@@ -45,7 +45,7 @@ fn compare(store: &ModelStore, first_slot: u32, end_slot: u32) -> anyhow::Result
             Key::Run { run, row: RunRow::Head } if record::Head::decode(&value[..])?.is_staged => {
                 staged.insert(run.to_string());
             }
-            Key::Run { run, .. } | Key::History { run, .. } => drop(stored.insert(run.to_string())),
+            Key::Run { run, .. } | Key::History { run, .. } => stored.extend([run.to_string()]),
             Key::Visibility { run, .. } | Key::Task { run, .. } | Key::Call { run, .. } => {
                 visible.insert(run.to_string());
             }
