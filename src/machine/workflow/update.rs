@@ -64,7 +64,7 @@ pub(crate) fn poll(draft: Draft<'_>, request: &PollWorkflowExecutionUpdateReques
 /// Returns the update's status, or `None` if the run has no such update or closed before accepting it.
 pub(crate) fn status(run: &Run, update_id: &str) -> Option<UpdateStatus> {
     let admitted = run.admitted.iter().find(|update| update.id == update_id);
-    let stored = run.updates.get(&update_id.to_string());
+    let stored = run.update(update_id);
     let status = |stage: Stage| UpdateStatus {
         run_id: run.id.clone(),
         update_id: update_id.to_string(),

@@ -31,6 +31,7 @@ pub(crate) mod retention;
 pub(crate) mod rows;
 pub(crate) mod schedules;
 pub(crate) mod shutdown;
+pub(crate) mod staging;
 pub(crate) mod timers;
 pub(crate) mod visibility;
 pub(crate) mod waiters;

@@ -36,6 +36,7 @@ mod slow_commit;
 mod snapshots;
 mod soft_deletion;
 mod splits;
+mod staged_reset;
 mod standalone;
 mod stuck_runs;
 mod task_queues;
@@ -174,6 +175,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("recovery-from-one-disk", Some(Bug::SendSequenceReused)),
     ("nexus-completion-outlasts-quarantine", None),
     ("nexus-one-outcome", Some(Bug::NexusTimeoutMeansStarted)),
+    ("staged-reset-under-crashes", Some(Bug::ResetPublishedEarly)),
+    ("staged-reset-abandoned", None),
     ("batch-runner-killed", None),
     ("stuck-runs", Some(Bug::StuckIndexKept)),
     ("standalone-commands-across-transfers", Some(Bug::DedupOff)),
@@ -316,6 +319,8 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 nexus::completion_outlasts_quarantine(&TestCluster::new(seed, 1).await?).await
             }
             "nexus-one-outcome" => nexus::one_outcome(&TestCluster::new(seed, 1).await?).await,
+            "staged-reset-under-crashes" => staged_reset::under_crashes(seed).await,
+            "staged-reset-abandoned" => staged_reset::abandoned(seed).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "stuck-runs" => stuck_runs::counted_across_a_failover(&TestCluster::new(seed, 1).await?).await,
             "standalone-commands-across-transfers" => {
