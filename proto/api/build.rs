@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
 use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::source_code_info::Location;
 use prost_types::{FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 use tonic_prost_build::Config;
 
@@ -66,14 +67,20 @@ fn served_files(set: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
 
 /// Returns the encoded file with [`NEWER_FIELDS`], or `None` if they belong to another file.
 fn with_newer_fields(mut file: FileDescriptorProto) -> Result<Option<Vec<u8>>, Box<dyn Error>> {
+    const MESSAGE_TYPE: i32 = 4;
+    const FIELD: i32 = 2;
     if file.name() != "temporal/api/workflowservice/v1/request_response.proto" {
         return Ok(None);
     }
     for (message, name, json_name, number, kind) in NEWER_FIELDS {
-        let message = file.message_type.iter_mut().find(|it| it.name() == message).ok_or("no such message")?;
+        let found = file.message_type.iter_mut().zip(0..).find(|(it, _)| it.name() == message);
+        let (message, index) = found.ok_or("no such message")?;
         if message.field.iter().any(|field| field.number() == number) {
             return Err(format!("temporalio-protos has {name} now; remove it from NEWER_FIELDS").into());
         }
+        // The generator looks up the comments of every field.
+        let path = vec![MESSAGE_TYPE, index, FIELD, i32::try_from(message.field.len())?];
+        file.source_code_info.get_or_insert_default().location.push(Location { path, ..Location::default() });
         message.field.push(FieldDescriptorProto {
             name: Some(name.into()),
             json_name: Some(json_name.into()),

@@ -47,7 +47,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::PutNamespace(namespace) => reply.namespace = Some(put_namespace(view, &mut rows, namespace)?),
         meta_call::Kind::RenameNamespace(rename) => reply.namespace = Some(rename_namespace(view, &mut rows, rename)?),
         meta_call::Kind::UndeleteNamespace(id) => {
-            reply.namespace = Some(undelete_namespace(view, &mut rows, &id, now)?)
+            reply.namespace = Some(undelete_namespace(view, &mut rows, &id, now)?);
         }
         meta_call::Kind::RemoveNamespace(id) => remove_namespace(view, &mut rows, &id)?,
         meta_call::Kind::ReadBarrier(_) => {}
