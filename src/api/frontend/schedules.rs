@@ -4,7 +4,7 @@ use bristlecone_base::memory;
 use bristlecone_machine::schedule::{LIST_INFO, NAMESPACE_DIVISION, WORKFLOW_TYPE, complete_ranges};
 use bristlecone_machine::{reply, validate};
 use bristlecone_proto::EntityKind;
-use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Memo, SearchAttributes};
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleListEntry, ScheduleListInfo, schedule_action};
@@ -17,9 +17,20 @@ use super::{Frontend, Result, check, errors};
 /// Search attributes that the server sets on a schedule and hides from list responses.
 const INTERNAL_ATTRIBUTES: [&str; 2] = ["TemporalNamespaceDivision", "TemporalSchedulePaused"];
 
+/// Returns the error for a request without a schedule id.
+pub(super) fn empty_id() -> Rejection {
+    reply::invalid_argument("ScheduleId is not set on request.")
+}
+
 impl Frontend {
     /// Validates a schedule id and returns the schedule's namespace and entity id.
     pub(super) fn schedule(&self, namespace: &str, schedule_id: &str) -> Result<(record::Namespace, EntityId)> {
+        let found = self.schedule_of_any_id(namespace, schedule_id)?;
+        if schedule_id.is_empty() { Err(empty_id()) } else { Ok(found) }
+    }
+
+    /// Like [`Self::schedule`], but accepts the empty id, with which version 0.1.0 created schedules.
+    pub(super) fn schedule_of_any_id(&self, namespace: &str, schedule_id: &str) -> Result<(record::Namespace, EntityId)> {
         self.check_schedules(namespace)?;
         let namespace = self.namespace(namespace)?;
         let entity = EntityId::new(&namespace.record.id, &namespace.record.name, EntityKind::Schedule, schedule_id);

@@ -47,8 +47,8 @@ pub(crate) fn signal_external(mut draft: Draft<'_>, input: &SignalExternal) -> S
         input: input.input.as_ref(),
         header: input.header.as_ref(),
         identity: event::SERVER,
-        // No request id is needed, because the message's receipt deduplicates it.
-        request_id: "",
+        // Only recorded: the message's receipt deduplicates it.
+        request_id: &input.request_id,
         links: &[],
         sender: Some(&execution),
     };

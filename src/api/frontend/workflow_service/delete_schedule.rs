@@ -1,11 +1,15 @@
 //! `DeleteSchedule` deletes a schedule. Workflows that it started keep running.
 
+use bristlecone_machine::reply::code;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DeleteScheduleRequest, DeleteScheduleResponse};
 
-use crate::frontend::{Call, Frontend, Result};
+use crate::frontend::{Call, Frontend, Result, schedules};
 
 pub async fn handle(frontend: Frontend, call: Call, request: DeleteScheduleRequest) -> Result<DeleteScheduleResponse> {
-    let (_, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
-    frontend.router().call(&entity, request, call.work_deadline()).await?;
-    Ok(DeleteScheduleResponse {})
+    let (_, entity) = frontend.schedule_of_any_id(&request.namespace, &request.schedule_id)?;
+    let has_id = !request.schedule_id.is_empty();
+    match frontend.router().call(&entity, request, call.work_deadline()).await {
+        Err(error) if !has_id && error.code == code::NOT_FOUND => Err(schedules::empty_id()),
+        outcome => outcome.map(|_| DeleteScheduleResponse {}),
+    }
 }
