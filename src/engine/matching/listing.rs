@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bristlecone_machine::time::{UnixNanos, nanos, timestamp};
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
-use bristlecone_proto::node::{ListedQueue, QueueKey, QueueLoad, QueuePage, QueueSelection};
+use bristlecone_proto::node::{ListedQueue, QueueKey, QueueLoad, QueuePage, QueueSelection, TaskKind};
 use prost::Message;
 use prost_types::Timestamp;
 
@@ -38,6 +38,7 @@ impl Listing {
             && key.name.starts_with(name_prefix)
             && (&key.name, key.kind) > (after_name, *after_kind)
             && !self.ends_before(&key.name, key.kind)
+            && matches!(key.kind(), TaskKind::Workflow | TaskKind::Activity | TaskKind::Nexus)
             && key.name != INTERNAL_TASK_QUEUE
     }
 
