@@ -110,10 +110,10 @@ pub(crate) fn move_out(run: &mut Run, resident_max: usize) -> Vec<Row> {
     if run.updates.len() > resident_max && run.updates.is_changed() {
         // Callbacks refer to their updates outside of any step.
         let referenced: BTreeSet<&String> = run.callbacks.iter().map(|(_, callback)| &callback.update_id).collect();
-        let updates = run.updates.changes().filter_map(|(id, _, now)| Some((id, *now?)));
+        let updates = run.updates.changes().filter_map(|(id, _, now)| Some((id, now?)));
         let updates = updates.filter(|(id, update)| update.completed_event_id != 0 && !referenced.contains(id));
         let updates = updates.take(run.updates.len() - resident_max);
-        moved.extend(updates.map(|(id, update)| (ColdId::Update(id.clone()), update)));
+        moved.extend(updates.map(|(id, update)| (ColdId::Update(id.clone()), update.clone())));
     }
     let mut rows = Vec::with_capacity(moved.len());
     for (id, update) in moved {
@@ -128,7 +128,7 @@ pub(crate) fn move_out(run: &mut Run, resident_max: usize) -> Vec<Row> {
             }
         }
         if let Some(lookup) = run.cold.get_mut(&id) {
-            *lookup = Some(update);
+            *lookup = Some(update.clone());
         }
         rows.push(Row::Cold { run_id: run.id.clone(), id, update });
     }
