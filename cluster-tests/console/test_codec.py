@@ -37,6 +37,8 @@ class Codec(BaseHTTPRequestHandler):
         payloads = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["payloads"]
         self.server.credentials.add((self.headers["Authorization"], self.headers["Cookie"]))
         self.server.is_open.wait(TIMEOUT)
+        if self.path.startswith("/moved/"):
+            return self.reply(307, headers={"Location": "/decode"})
         name, value = self.server.needs
         if self.headers[name] != value:
             return self.reply(401)
@@ -174,6 +176,15 @@ def test_the_session_is_not_given_away_with_cookies(open_page, secured, codec):
     expect(warning(page)).to_contain_text("needs a host name of its own")
     assert codec.credentials == set()
     assert page.request.get("/console/session").json()["codecToken"] is None
+
+
+@pytest.mark.full
+def test_a_redirect_is_not_followed(open_page, dev_server, codec):
+    codec.needs = ("Cookie", None)
+    server = dev_server(f"--ui-codec-endpoint={codec.url}/moved")
+    page = open_page(url=server.url)
+    page.goto(start_secret_run(server))
+    expect(warning(page)).to_contain_text("responded with a redirect")
 
 
 def test_credentials_need_a_codec_server_that_can_keep_them():

@@ -91,7 +91,8 @@ def test_finds_a_stuck_workflow_and_frees_it(page, client, screenshot):
     submit(page, "Send signal")
     expect(status(page)).to_have_text("Completed")
     expect(region(page, "Result")).to_contain_text('"yes"')
-    kinds = ["Activity echo.*Completed", "Local echo.*Completed", "Timer.*Fired", "Update amend.*Completed", "Signal approve"]
+    kinds = ["Activity echo.*Completed", "Local echo.*Completed", "Timer.*Fired", "Update amend.*Completed"]
+    kinds.append("Signal approve")
     expect(rows(page, "Timeline")).to_have_text([re.compile(kind) for kind in kinds])
     expect(action(page, "Terminate")).to_be_disabled()
 
