@@ -65,7 +65,8 @@ pub const STUCK: &str = stuck::ATTRIBUTE;
 /// is not stored: a search adds it to the records that it tests.
 pub const WAITING_FOR: &str = "BristleconeWaitingFor";
 /// Attributes that Temporal does not have. The RPCs that list search attributes leave them out.
-const EXTENSIONS: [(&str, Kind); 3] = [(STUCK, Kind::KeywordList), (WAITING_FOR, Kind::KeywordList), (admission::WAITS_ATTRIBUTE, Kind::Bool)];
+const EXTENSIONS: [(&str, Kind); 3] =
+    [(STUCK, Kind::KeywordList), (WAITING_FOR, Kind::KeywordList), (admission::WAITS_ATTRIBUTE, Kind::Bool)];
 
 /// Attribute that marks internal executions, such as schedules and batch jobs. They are hidden from queries that do not
 /// mention it.

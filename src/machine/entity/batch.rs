@@ -20,7 +20,9 @@ const JOBS_MAX: usize = 16;
 pub(crate) fn once(mut draft: Draft<'_>, job: u64, kind: &Kind) -> Step {
     // Deletions need no deduplication: a job deletes one run at a time, and deleting a run is idempotent. Staging
     // changes nothing visible.
-    if matches!(kind, Kind::Delete(_) | Kind::DeleteStandalone(_) | Kind::DeleteNexus(_) | Kind::Stage(_)) || draft.record().is_none() {
+    if matches!(kind, Kind::Delete(_) | Kind::DeleteStandalone(_) | Kind::DeleteNexus(_) | Kind::Stage(_))
+        || draft.record().is_none()
+    {
         return decide(draft, kind);
     }
     if draft.record().is_some_and(|record| record.batch_jobs.contains(&job)) {

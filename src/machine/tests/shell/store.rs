@@ -106,7 +106,7 @@ impl Store {
 
     pub fn cold_row(&self, run_id: &str, id: &ColdId) -> Option<record::Update> {
         let row = self.rows.get(&(run_id.to_string(), Key::Cold(id.clone())))?;
-        if let Row::Cold { update, .. } = row { Some(*update) } else { None }
+        if let Row::Cold { update, .. } = row { Some(update.clone()) } else { None }
     }
 
     pub fn run_ids(&self) -> Vec<String> {
