@@ -176,14 +176,14 @@ def test_fifty_runs_stuck_for_three_reasons_are_found_and_fixed(cluster, client,
     outages.remove(namespace)
     go_to(page, "Needs attention")
     button(group(page, "Activity charge"), "Retry activities now").click()
-    confirm(page, "Retry activities now", "18 running workflows")
+    confirm(page, "Retry activities now", "18 open workflows")
     expect_job(page, 18)
 
     go_to(page, "Needs attention")
     button(group(page, "shiping"), "Move activities").click()
     expect(page.get_by_label("Activity type")).to_have_value("ship")
     screenshot("batch-move")
-    confirm(page, "Move activities", "12 running workflows", **{"To task queue": "orders"})
+    confirm(page, "Move activities", "12 open workflows", **{"To task queue": "orders"})
     expect_job(page, 12)
 
     wait_for_count(cluster, namespace, "ExecutionStatus = 'Completed'", RUNS - 11)
@@ -211,7 +211,7 @@ def test_batch_actions_apply_to_the_selected_rows_or_the_filter(cluster, page, r
     screenshot("batch-choose")
     button(page.get_by_role("dialog"), "Terminate").click()
     screenshot("batch-selected")
-    confirm(page, "Terminate", "2 running workflows")
+    confirm(page, "Terminate", "2 open workflows")
     expect_job(page, 2)
     assert count(cluster, namespace, "ExecutionStatus = 'Terminated' AND WorkflowId < 'order-2'") == 2
 
@@ -229,7 +229,7 @@ def test_batch_actions_apply_to_the_selected_rows_or_the_filter(cluster, page, r
     expect(rows(page)).to_have_count(4)
     page.route("**/StartBatchOperation", lambda route: route.fetch() and route.abort(), times=1)
     choose(page, "Act on all matching…", "Signal")
-    confirm(page, "Signal", "2 running workflows", **{"Signal name": "approve", "Input": '"yes"'})
+    confirm(page, "Signal", "2 open workflows", **{"Signal name": "approve", "Input": '"yes"'})
     expect_job(page, 2)
     history = cluster.rpc("GetWorkflowExecutionHistory", namespace=namespace, execution={"workflowId": "order-2"})
     assert json.dumps(history).count('"signalName": "approve"') == 1
@@ -240,7 +240,7 @@ def test_batch_actions_apply_to_the_selected_rows_or_the_filter(cluster, page, r
     expect_job(page, 2)
     go_to(page, "Workflows")
     choose(page, "Act on all matching…", "Request cancellation")
-    confirm(page, "Request cancellation", "3 running workflows")
+    confirm(page, "Request cancellation", "3 open workflows")
     expect_job(page, 3)
 
     reader_page.goto("/namespaces/default/workflows")
@@ -355,11 +355,11 @@ def test_paused_and_standalone_activities_have_groups(cluster, client, page):
     expect(rows(page)).to_contain_text(["alone"])
     page.go_back()
     button(group(page, "1 standalone activity"), "Terminate").click()
-    confirm(page, "Terminate", "1 running activity")
+    confirm(page, "Terminate", "1 open activity")
     expect_job(page, 1)
     go_to(page, "Needs attention")
     button(page, "Unpause activities").click()
-    confirm(page, "Unpause activities", "1 running workflow")
+    confirm(page, "Unpause activities", "1 open workflow")
     expect_job(page, 1)
     go_to(page, "Needs attention")
     expect(page.locator(".amount")).to_have_text(["2 workflows"])

@@ -21,6 +21,7 @@ import { INPUT_FIELD } from '../run/query-tab.js';
 /** The number of runs whose pending activities are suggested. */
 const SAMPLED_RUNS = 5;
 const IDS_SHOWN = 10;
+const OPEN = 'ExecutionStatus IN ("Running", "Paused")';
 const REASON_FIELD = { name: 'reason', label: 'Reason', required: true, help: 'It is recorded with the operation.' };
 const selector = ({ type }) => (type ? { type } : { matchAll: true });
 const typeField = (target, types, required = false) => ({
@@ -152,7 +153,7 @@ export async function startAction({ params: { namespace }, signal }, target, nam
 /** Returns the request's fields that select executions, narrowed as the server would, so that the count is right. */
 function scopeOf({ query, runs }, { closedToo, condition }) {
   if (runs) return { executions: runs.filter((run) => closedToo || !run.closeTime).map((run) => run.execution) };
-  const conditions = [!closedToo && 'ExecutionStatus = "Running"', condition].filter(Boolean).join(' AND ');
+  const conditions = [!closedToo && OPEN, condition].filter(Boolean).join(' AND ');
   const own = splitQuery(query).condition;
   // The server refuses a blank filter.
   return { visibilityQuery: conditions ? narrow(own, conditions) : own || `WorkflowId != ${quote('')}` };
@@ -168,7 +169,7 @@ function scopeView({ visibilityQuery, executions }) {
 /** Counts the executions. `check` throws unless the user has been shown that there are some, or that it is unknown. */
 function counter(namespace, kind, { closedToo, danger }, { visibilityQuery: query, executions }) {
   const element = h('div', { role: 'status' }, notice('neutral', 'Counting…'));
-  const state = closedToo ? '' : 'running ';
+  const state = closedToo ? '' : 'open ';
   const [one, many] = kind === 'workflows' ? ['workflow', 'workflows'] : ['activity', 'activities'];
   let obstacle = 'Wait for the count.';
   const show = (count) => {
