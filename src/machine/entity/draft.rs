@@ -606,7 +606,7 @@ impl<'a> Draft<'a> {
         for run_id in touched {
             self.end_updates(&run_id);
             crate::callback::trigger(self, &run_id);
-            let marks_stuck = self.ctx.has_feature(bristlecone_proto::Feature::StuckRuns);
+            let marks_stuck = self.ctx.has_feature(Feature::StuckRuns);
             let old_status = self.before.runs.get(&run_id).map_or(0, |run| run.head.status);
             let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);

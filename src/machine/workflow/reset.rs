@@ -122,7 +122,7 @@ fn copy_at_once(
 
     let (before, after) = split(histories, finish);
     draft.spend(before.iter().map(Vec::len).sum::<usize>() * EVENT_WORK);
-    let run = rebuild::rebuild(&new_run_id, &before, &[], draft.ctx().limits)
+    let mut run = rebuild::rebuild(&new_run_id, &before, &[], draft.ctx().limits)
         .ok_or_else(|| reply::plain(reply::code::INTERNAL, "the history has no first event"))?;
     let activity_started = |event: &HistoryEvent| match &event.attributes {
         Some(Attributes::ActivityTaskStartedEventAttributes(a)) => Some((a.scheduled_event_id, event.event_id)),
@@ -130,6 +130,8 @@ fn copy_at_once(
     };
     let started_activities = before.iter().flatten().filter_map(activity_started).collect();
     let last_task_id = draft.last_task_id();
+    // This lets the run take over a workflow limit's permit. `branch` sets the time in the run's own clock.
+    run.head.reset_start_time = Some(timestamp(draft.now()));
     draft.adopt_run(run, before);
     branch(draft, request, (base_id, &new_run_id), last_task_id, &started_activities)?;
     reapply::reapply(draft, &new_run_id, after, request, (true, 0))?;

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use super::Draft;
 use crate::entity::usage;
 use crate::workflow::{fold, rebuild};
-use crate::{Step, budget, reply};
+use crate::{Step, admission, budget, reply};
 
 impl Draft<'_> {
     /// Returns the progress of the staged run, if there is one.
@@ -90,9 +90,11 @@ impl Draft<'_> {
     /// step. From here on, the step treats the run as one that it has created.
     pub fn publish_staged(&mut self) {
         let Some(staging) = self.record_mut().staging.take() else { return };
-        let run = self.run_mut(&staging.run_id);
+        let mut run = self.run(&staging.run_id).clone();
         run.head.is_staged = false;
+        admission::enroll(self, &mut run, self.before.current());
         let first_run_id = run.started.first_execution_run_id.clone();
+        self.entity.runs.insert(run.id.clone(), Arc::new(run));
         let record = self.record_mut();
         (record.current_run_id, record.first_run_id) = (staging.run_id, first_run_id);
     }
