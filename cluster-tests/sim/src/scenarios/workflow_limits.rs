@@ -129,6 +129,7 @@ pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
 
 /// Lets the running workflows finish, for which each needs a child of the same type, and expects those of `round`.
 async fn advance(cluster: &TestCluster, running: &Running, round: usize, after: &str) -> anyhow::Result<()> {
+    let node = cluster.world.nodes().into_iter().find(|node| node.up().is_some()).context("no node is up")?;
     let ids = running.lock().clone();
     for id in ids {
         let request = SignalWorkflowExecutionRequest {
@@ -137,7 +138,7 @@ async fn advance(cluster: &TestCluster, running: &Running, round: usize, after: 
             signal_name: "go".into(),
             ..Default::default()
         };
-        cluster.api(&cluster.other(&[])?).signal_workflow_execution(timed(request)).await?;
+        cluster.api(&node).signal_workflow_execution(timed(request)).await?;
     }
     expect(running, round, after).await
 }
