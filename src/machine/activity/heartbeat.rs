@@ -32,12 +32,12 @@ pub(crate) fn heartbeat_activity(mut draft: Draft<'_>, input: &HeartbeatActivity
             && !(found.activity.is_standalone_pause && found.activity.reset_requested),
         activity_reset: found.activity.reset_requested,
     };
-    record(&mut draft, &found, input.details.clone());
+    record(&mut draft, &found, input.details.clone(), &input.identity);
     draft.finish(reply::of(ReplyKind::Heartbeat(response)))
 }
 
 /// Stores a heartbeat of the started attempt. The transition must have begun.
-pub(super) fn record(draft: &mut Draft<'_>, found: &FoundActivity, details: Option<Payloads>) {
+pub(super) fn record(draft: &mut Draft<'_>, found: &FoundActivity, details: Option<Payloads>, identity: &str) {
     let now = timestamp(draft.now());
     let run = draft.run_mut(&found.run_id);
     if let Some(standalone) = &mut run.head.standalone {
@@ -46,8 +46,8 @@ pub(super) fn record(draft: &mut Draft<'_>, found: &FoundActivity, details: Opti
     if let Some(activity) = run.activities.get_mut(&found.activity.scheduled_event_id) {
         activity.heartbeat_details = details;
         activity.last_heartbeat_time = Some(now);
-        if !input.identity.is_empty() {
-            activity.last_worker_identity.clone_from(&input.identity);
+        if !identity.is_empty() {
+            activity.last_worker_identity = identity.into();
         }
     }
 }
