@@ -75,7 +75,7 @@ pub(crate) fn fail_activity(mut draft: Draft<'_>, input: &FailActivity) -> Step 
     let mut failures = Vec::new();
     if let Some(details) = &input.last_heartbeat_details {
         if validate::payloads_fit(Some(details), limits) {
-            heartbeat::record(&mut draft, &found, Some(details.clone()));
+            heartbeat::record(&mut draft, &found, Some(details.clone()), &input.identity);
         } else {
             failures.push(failure::server(failure::HEARTBEAT_TOO_LARGE, true));
         }

@@ -50,7 +50,10 @@ impl Actor {
                 self.backlog.on_dispatched(&claim.queue);
                 (Outcome::Started, Some(Delivery::Activity(started)))
             }
-            Some(ReplyKind::Done(_)) if claim.queue.kind() == node::TaskKind::Admission => (Outcome::Started, None),
+            Some(ReplyKind::Done(_)) if claim.queue.kind() == node::TaskKind::Admission => {
+                self.backlog.on_dispatched(&claim.queue);
+                (Outcome::Started, None)
+            }
             Some(ReplyKind::Rejected(rejection)) if versioning::is_misrouted(&rejection) => {
                 metrics::counter!("task_claims_misrouted").increment(1);
                 self.backlog.on_misrouted_claim(&entity.namespace_id, &claim.task_key());
