@@ -82,7 +82,7 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
     // If an update was admitted by a reset and later rejected, history records only its admission.
     let accepted = |run: &Run| {
         let accepted = run.updates.iter().filter(|(_, update)| update.accepted_event_id != 0);
-        accepted.map(|(id, update)| (id.clone(), *update)).collect::<Vec<_>>()
+        accepted.map(|(id, update)| (id.clone(), update.clone())).collect::<Vec<_>>()
     };
     assert_eq!(accepted(run), accepted(&replayed), "updates");
 }

@@ -161,7 +161,9 @@ impl Attempt<'_> {
         };
         Some(Request {
             header,
-            capabilities: Some(Capabilities { temporal_failure_responses: self.limits.nexus.rich_failures }),
+            capabilities: Some(Capabilities {
+                temporal_failure_responses: is_start && self.limits.nexus.rich_failures,
+            }),
             endpoint: operation.endpoint.clone(),
             variant: Some(variant),
             scheduled_time: None,
