@@ -114,7 +114,7 @@ def newer_server(directory):
 
 
 def newer_config(ports, http_port, settings):
-    """Returns the configuration of one process with all services and no files. The first of eight ports is the API's."""
+    """Configures one process with all services and no files. The first of the eight ports is the API's."""
     services = {
         name: {"rpc": {"grpcPort": port, "membershipPort": membership_port, "bindOnLocalHost": True}}
         for name, port, membership_port in zip(["frontend", "history", "matching", "worker"], ports, ports[4:])
@@ -147,7 +147,7 @@ def newer_config(ports, http_port, settings):
 
 @contextmanager
 def running(command, log):
-    """Runs a server. Yields a function that waits for a condition, and fails if the server exits or starts too slowly."""
+    """Runs a server. Yields a function that waits for a condition, and fails if the server exits or is too slow."""
     deadline = time.monotonic() + START_TIMEOUT
 
     def wait_until(condition):

@@ -115,7 +115,9 @@ async def test_routing_and_deletion_rules(s):
 async def test_eager_start_without_a_current_version(s):
     deployment, workflow = Deployment(s), Workflow(s)
     worker = deployment.worker("1")
-    started = await workflow.start(request_eager_execution=True, eager_worker_deployment_options=worker["deployment_options"])
+    started = await workflow.start(
+        request_eager_execution=True, eager_worker_deployment_options=worker["deployment_options"]
+    )
     activity = schedule_activity("a", s.name, request_eager_execution=True)
     await workflow.respond(started.eager_workflow_task, activity, versioning_behavior=PINNED, **worker)
     await workflow.history()

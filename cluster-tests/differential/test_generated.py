@@ -90,6 +90,10 @@ class Generator:
         self.workflow_task = await self.workflow.poll()
 
     async def respond(self, state):
+        # From the fourth attempt on, Temporal adds a random backoff to a workflow task's timeout.
+        if state.pending_workflow_task.attempt >= 3:
+            await self.workflow.respond(self.workflow_task)
+            return
         if self.random.random() < 0.1:
             fields = {"task_token": self.workflow_task.task_token, "failure": failure("task")}
             cause = "WORKFLOW_TASK_FAILED_CAUSE_WORKFLOW_WORKER_UNHANDLED_FAILURE"

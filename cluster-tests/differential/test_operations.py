@@ -26,7 +26,9 @@ async def test_schedule_actions_and_lists(s):
     s.record("Times", [time.seconds for time in times.start_time])
     await s.call("PatchSchedule", patch={"backfill_request": [period]}, **target)
     await workflow.poll()
-    await s.eventually("DescribeSchedule", lambda found: found.info.running_workflows or found.info.action_count, **target)
+    await s.eventually(
+        "DescribeSchedule", lambda found: found.info.running_workflows or found.info.action_count, **target
+    )
     await s.call("UpdateSchedule", schedule=schedule | {"state": {"paused": True, "notes": "n"}}, **target)
     is_paused = lambda page: page.schedules and page.schedules[0].info.paused  # noqa: E731
     await s.eventually("ListSchedules", is_paused, query=f"Color = '{s.name}'")
@@ -47,7 +49,9 @@ async def test_batch_jobs(s):
     }
     for name, operation in jobs.items():
         job = {"job_id": f"{s.name}-{name}"}
-        await s.call("StartBatchOperation", visibility_query=f"WorkflowId = '{s.name}'", reason="why", **job, **operation)
+        await s.call(
+            "StartBatchOperation", visibility_query=f"WorkflowId = '{s.name}'", reason="why", **job, **operation
+        )
         await s.eventually("DescribeBatchOperation", lambda found: found.HasField("close_time"), **job)
     await workflow.history()
 

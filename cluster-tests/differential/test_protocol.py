@@ -5,7 +5,18 @@ import asyncio
 import pytest
 from temporalio.api.update.v1 import Request
 
-from messages import HOUR, SOON, Workflow, command, complete, failure, payload, payloads, schedule_activity, start_fields
+from messages import (
+    HOUR,
+    SOON,
+    Workflow,
+    command,
+    complete,
+    failure,
+    payload,
+    payloads,
+    schedule_activity,
+    start_fields,
+)
 from session import NAMESPACE, compared
 from test_workflows import update_messages
 

@@ -35,7 +35,9 @@ async def test_delays_timers_and_retries_are_skipped(s):
     await workflow.start(time_skipping_config=SKIPS, workflow_start_delay=HOUR)
     await workflow.decide(timer(2 * HOUR))
     await workflow.decide(schedule_activity("a", workflow.id, retry_policy={"initial_interval": HOUR}))
-    await s.call("RespondActivityTaskFailed", task_token=(await workflow.poll_activity()).task_token, failure=failure("f"))
+    await s.call(
+        "RespondActivityTaskFailed", task_token=(await workflow.poll_activity()).task_token, failure=failure("f")
+    )
     await s.call("RespondActivityTaskCompleted", task_token=(await workflow.poll_activity()).task_token)
     await workflow.decide(complete())
     await inspect(workflow)

@@ -37,7 +37,9 @@ async def test_count(s):
 @compared
 async def test_shutdown_ends_polls(s):
     queue, worker = {"task_queue": {"name": s.name}}, {"worker_instance_key": s.name}
-    polls = [asyncio.create_task(s.peek(f"Poll{kind}TaskQueue", **queue, **worker)) for kind in ["Workflow", "Activity"]]
+    polls = [
+        asyncio.create_task(s.peek(f"Poll{kind}TaskQueue", **queue, **worker)) for kind in ["Workflow", "Activity"]
+    ]
     for kind in [1, 2]:
         await s.eventually("DescribeTaskQueue", lambda found: found.pollers, task_queue_type=kind, **queue)
     await s.call("ShutdownWorker", task_queue=s.name, task_queue_types=[1, 2], reason="done", **worker)
@@ -49,10 +51,15 @@ async def test_shutdown_ends_polls(s):
 async def test_commands_cancel_activities(s):
     for ending in ["canceled", "terminated"]:
         workflow = Workflow(s, f"-{ending}")
-        control = {"name": f"temporal-sys/worker-commands/default/{workflow.id}", "kind": "TASK_QUEUE_KIND_WORKER_COMMANDS"}
+        control = {
+            "name": f"temporal-sys/worker-commands/default/{workflow.id}",
+            "kind": "TASK_QUEUE_KIND_WORKER_COMMANDS",
+        }
         await workflow.start()
         await workflow.decide(schedule_activity("a", workflow.id))
-        activity = await workflow.poll_activity(worker_instance_key=workflow.id, worker_control_task_queue=control["name"])
+        activity = await workflow.poll_activity(
+            worker_instance_key=workflow.id, worker_control_task_queue=control["name"]
+        )
         poll = asyncio.create_task(s.peek("PollNexusTaskQueue", task_queue=control))
         if ending == "canceled":
             await workflow.signal()
@@ -65,7 +72,9 @@ async def test_commands_cancel_activities(s):
         s.record("Commands", [each.cancel_activity.task_token == activity.task_token for each in commands])
         start.payload.ClearField("data")
         s.transcript.append(compare.Step("PollNexusTaskQueue", "commands", compare.flatten_outcome(task)))
-        await s.call("RespondNexusTaskCompleted", task_token=task.task_token, response={"start_operation": {"sync_success": {}}})
+        await s.call(
+            "RespondNexusTaskCompleted", task_token=task.task_token, response={"start_operation": {"sync_success": {}}}
+        )
         await s.call("RecordActivityTaskHeartbeat", task_token=activity.task_token)
 
 
@@ -86,10 +95,14 @@ async def test_an_old_backlog_asks_for_more_pollers(s):
 async def test_queue_configuration(s):
     queue = {"task_queue": s.name, "task_queue_type": "TASK_QUEUE_TYPE_ACTIVITY"}
     limit = {"rate_limit": {"requests_per_second": 5}, "reason": "why"}
-    await s.call("UpdateTaskQueueConfig", update_queue_rate_limit=limit, set_fairness_weight_overrides={"k": 2}, **queue)
+    await s.call(
+        "UpdateTaskQueueConfig", update_queue_rate_limit=limit, set_fairness_weight_overrides={"k": 2}, **queue
+    )
     await s.call("UpdateTaskQueueConfig", update_fairness_key_rate_limit_default=limit, **queue)
     described = queue | {"task_queue": {"name": s.name}, "report_config": True}
-    await s.eventually("DescribeTaskQueue", lambda found: found.effective_rate_limit.requests_per_second == 5, **described)
+    await s.eventually(
+        "DescribeTaskQueue", lambda found: found.effective_rate_limit.requests_per_second == 5, **described
+    )
     await s.call("UpdateTaskQueueConfig", update_queue_rate_limit={}, unset_fairness_weight_overrides=["k"], **queue)
     await s.call("UpdateTaskQueueConfig", set_fairness_weight_overrides={"k": -1}, **queue)
     await s.call("UpdateTaskQueueConfig", update_queue_rate_limit=limit, **queue | {"task_queue_type": 1})

@@ -6,7 +6,18 @@ from datetime import timedelta
 from google.protobuf.any_pb2 import Any
 from temporalio.api.update.v1 import Acceptance, Rejection, Request, Response
 
-from messages import HOUR, SOON, Workflow, command, complete, failure, payload, payloads, schedule_activity, start_fields
+from messages import (
+    HOUR,
+    SOON,
+    Workflow,
+    command,
+    complete,
+    failure,
+    payload,
+    payloads,
+    schedule_activity,
+    start_fields,
+)
 from session import compared
 
 

@@ -30,7 +30,11 @@ impl Frontend {
     }
 
     /// Like [`Self::schedule`], but accepts the empty id, with which version 0.1.0 created schedules.
-    pub(super) fn schedule_of_any_id(&self, namespace: &str, schedule_id: &str) -> Result<(record::Namespace, EntityId)> {
+    pub(super) fn schedule_of_any_id(
+        &self,
+        namespace: &str,
+        schedule_id: &str,
+    ) -> Result<(record::Namespace, EntityId)> {
         self.check_schedules(namespace)?;
         let namespace = self.namespace(namespace)?;
         let entity = EntityId::new(&namespace.record.id, &namespace.record.name, EntityKind::Schedule, schedule_id);
