@@ -6,7 +6,7 @@ import json
 from datetime import timedelta
 
 import pytest
-from nexusrpc.handler import service_handler, sync_operation
+from nexusrpc.handler import StartOperationContext, service_handler, sync_operation
 from temporalio.api.nexus.v1 import EndpointTarget
 from temporalio.worker import Worker
 
@@ -25,7 +25,7 @@ REPORT_SECONDS = 25
 @service_handler
 class Echo:
     @sync_operation
-    async def echo(self, context, text: str) -> str:
+    async def echo(self, context: StartOperationContext, text: str) -> str:
         return text
 
 

@@ -101,7 +101,7 @@ fn type_name(kind: TaskKind) -> &'static str {
         TaskKind::Workflow | TaskKind::Query => "workflow",
         TaskKind::Activity => "activity",
         TaskKind::Nexus => "nexus",
-        TaskKind::Unspecified => "unknown",
+        TaskKind::Unspecified | TaskKind::Admission => "unknown",
     }
 }
 
