@@ -21,7 +21,6 @@ import { INPUT_FIELD } from '../run/query-tab.js';
 /** The number of runs whose pending activities are suggested. */
 const SAMPLED_RUNS = 5;
 const IDS_SHOWN = 10;
-const OPEN = 'ExecutionStatus IN ("Running", "Paused")';
 const REASON_FIELD = { name: 'reason', label: 'Reason', required: true, help: 'It is recorded with the operation.' };
 const selector = ({ type }) => (type ? { type } : { matchAll: true });
 const typeField = (target, types, required = false) => ({
@@ -81,7 +80,7 @@ export const ACTIONS = {
     },
     cancel: {
       label: 'Request cancellation', danger: true,
-      text: 'Each workflow’s code is asked to stop, and may clean up first. This needs a working worker.',
+      text: 'Each workflow’s code is asked to stop, and may clean up first. This needs a running worker.',
       operation: () => ['cancellationOperation', {}],
     },
     terminate: {
@@ -142,18 +141,23 @@ export async function startAction({ params: { namespace }, signal }, target, nam
     }
     return href('namespaces', namespace, 'batch-operations', jobId);
   };
+  const [first, ...others] = [...(action.fields?.(target, types) ?? []), REASON_FIELD];
   const url = await formDialog({
     title: action.label, submitLabel: action.label, cancelLabel: 'Go back', danger: action.danger, submit,
     message: h('div', { class: 'stack' }, count.element, h('p', null, action.text), scopeView(scope)),
-    fields: [...(action.fields?.(target, types) ?? []), REASON_FIELD],
+    fields: [{ ...first, autofocus: true }, ...others],
   });
   if (url && !signal.aborted) navigate(url);
 }
 
 /** Returns the request's fields that select executions, narrowed as the server would, so that the count is right. */
-function scopeOf({ query, runs }, { closedToo, condition }) {
-  if (runs) return { executions: runs.filter((run) => closedToo || !run.closeTime).map((run) => run.execution) };
-  const conditions = [!closedToo && OPEN, condition].filter(Boolean).join(' AND ');
+function scopeOf({ query, runs }, { closedToo, usesTypes, condition }) {
+  // A change to an activity would let it run although its workflow is paused.
+  const statuses = usesTypes ? ['Running'] : ['Running', 'Paused'];
+  const applies = (run) => closedToo || statuses.some((status) => run.status.endsWith(status.toUpperCase()));
+  if (runs) return { executions: runs.filter(applies).map((run) => run.execution) };
+  const byStatus = !closedToo && `ExecutionStatus IN (${statuses.map(quote).join(', ')})`;
+  const conditions = [byStatus, condition].filter(Boolean).join(' AND ');
   const own = splitQuery(query).condition;
   // The server refuses a blank filter.
   return { visibilityQuery: conditions ? narrow(own, conditions) : own || `WorkflowId != ${quote('')}` };
