@@ -61,7 +61,8 @@ async fn a_run_terminated_for_its_size_is_reset_before_the_upgrade_is_finalized(
 async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
     let (nodes, events, per_task) = if is_full() { (3, 1_000_000, 500) } else { (1, 6_000, 1_500) };
     let (mut cluster, metrics_port) = (Cluster::unstarted("long-run", nodes), free_port());
-    archival::configure(&mut cluster, "");
+    let uri = archival::shared_directory(&mut cluster);
+    archival::configure(&mut cluster, &uri);
     cluster.node(1).flags.push(format!("--metrics-port={metrics_port}"));
     let limits = "--set=limit.historyCount.error=1100000,limit.historySize.error=1000000000";
     let api = launch(&mut cluster, &[limits, &format!("--memory-limit={}MiB", MEMORY_LIMIT_BYTES >> 20)]).await;
@@ -86,7 +87,6 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
         let activity = poll_activity(&api, NAMESPACE, "activities").await;
         assert_eq!(activity.workflow_execution, Some(execution("w", &run_id)));
 
-        let uri = archival::shared_directory(&mut cluster);
         archival::enable(&api, &uri, archival::SHORT_RETENTION).await;
         until("the purge of the base run", Duration::from_secs(600), || async {
             if archival::is_stored(&api, "w", &base).await { Err(()) } else { Ok(()) }

@@ -358,7 +358,7 @@ impl Log {
         self.owner.shared.state.lock().release(group, up_to);
     }
 
-    /// Returns the maximum length of an entry in bytes, which is half a segment.
+    /// Returns the maximum length of an entry in bytes, which is five eighths of a segment.
     pub fn entry_bytes_max(&self) -> usize {
         self.owner.shared.options.entry_bytes_max()
     }

@@ -104,12 +104,9 @@ impl State {
             if next.is_some_and(|next| next != id.index) {
                 return Err(rejected(format!("group {group}: got entry {}, expected {}", id.index, next.unwrap_or(0))));
             }
-            if bytes.len() > self.options.entry_bytes_max() {
-                return Err(rejected(format!(
-                    "group {group}: entry {} is too large ({} bytes)",
-                    id.index,
-                    bytes.len()
-                )));
+            let (index, length, max) = (id.index, bytes.len(), self.options.entry_bytes_max());
+            if length > max {
+                return Err(rejected(format!("group {group}: entry {index} is too large ({length} of {max} bytes)")));
             }
             next = Some(id.index + 1);
         }

@@ -27,7 +27,8 @@ const LIMIT: &str = "--set=limit.blobSize.error=16777216,limit.historySize.error
 #[tokio::test(flavor = "multi_thread")]
 async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive() {
     let mut cluster = Cluster::unstarted("large-payloads", if is_full() { 3 } else { 2 });
-    archival::configure(&mut cluster, "");
+    let uri = archival::shared_directory(&mut cluster);
+    archival::configure(&mut cluster, &uri);
     let api = launch(&mut cluster, &[LIMIT, "--memory-limit=1GiB"]).await;
     let (input, workflow_task_timeout) = (Some(blob(BYTES)), Duration::from_secs(120).try_into().ok());
     let start =
@@ -71,7 +72,6 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     assert_eq!(signal_names(&api.history("w", &run_id).await.expect("read")), ["http"]);
 
     // The history is archived in parts, which are read, verified and deleted with it.
-    let uri = archival::shared_directory(&mut cluster);
     let stored = api.history("w", &base).await.expect("read");
     archival::enable(&api, &uri, archival::SHORT_RETENTION).await;
     archival::wait_purged(&api, "w", &base).await;

@@ -95,6 +95,7 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
     let mut head = record::Head {
         namespace_id: String::new(),
         priority_levels: 0,
+        listed_priority_key: 0,
         archive_due: 0,
         history_archived: false,
         visibility_archived: false,
