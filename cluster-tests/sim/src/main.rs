@@ -109,7 +109,9 @@ fn prepare(flags: &Flags) -> anyhow::Result<()> {
 
 fn scenario(flags: Flags) -> anyhow::Result<ExitCode> {
     prepare(&flags)?;
-    let running = std::thread::spawn(move || scenarios::run(&flags.name, flags.seed));
+    // An unoptimized build gives the future of every scenario its own space in one stack frame.
+    let thread = std::thread::Builder::new().stack_size(64 << 20);
+    let running = thread.spawn(move || scenarios::run(&flags.name, flags.seed))?;
     running.join().map_err(|_| anyhow::anyhow!("the scenario panicked"))??;
     Ok(ExitCode::SUCCESS)
 }
