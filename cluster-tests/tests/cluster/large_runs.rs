@@ -112,21 +112,20 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
     let task = poll_workflow(&api, NAMESPACE, "q").await;
     let (mut history, mut token, mut pages) = (task.history.unwrap_or_default().events, task.next_page_token, 0);
     while !token.is_empty() {
-        let page = next_page(&api, "w", token, 0).await;
+        let page = next_page(&api, &run_id, token, 0).await;
         history.extend(page.history.unwrap_or_default().events);
         (token, pages) = (page.next_page_token, pages + 1);
     }
     assert!(pages <= 1 + events / 5_000, "{pages} pages");
     check_history(&history).expect("a valid history");
     assert_eq!(signal_names(&history), ["late"]);
-    let archived = GetWorkflowExecutionHistoryReverseRequest {
-        namespace: NAMESPACE.into(),
-        execution: Some(execution("w", &base)),
-        ..Default::default()
-    };
-    let newest = call!(api, get_workflow_execution_history_reverse, archived).expect("archived").history;
-    let copied: Vec<_> = newest.unwrap_or_default().events.into_iter().filter(|event| event.event_id < point).collect();
-    assert!(!copied.is_empty() && copied.iter().all(|event| history[event.event_id as usize - 1] == *event));
+    let (mut copies, mut token) = (history.iter().take_while(|event| event.event_id < point).peekable(), Bytes::new());
+    while copies.peek().is_some() {
+        let page = next_page(&api, &base, token, 0).await;
+        let events = page.history.unwrap_or_default().events;
+        assert!(page.archived && !events.is_empty() && events.iter().zip(&mut copies).all(|(a, b)| a == b));
+        token = page.next_page_token;
+    }
 
     let workflow_execution = Some(execution("w", &run_id));
     let deletion = DeleteWorkflowExecutionRequest { namespace: NAMESPACE.into(), workflow_execution };
@@ -201,7 +200,7 @@ async fn a_workflow_task_outlasts_its_timeout_while_its_worker_pages() {
     for _ in 0..PAGES {
         // This is the worker's replay.
         sleep_for(TIMEOUT * 5 / 4 / PAGES).await;
-        token = next_page(&api, "w", token, 1).await.next_page_token;
+        token = next_page(&api, "", token, 1).await.next_page_token;
     }
     complete(&api, NAMESPACE, task.task_token, Vec::new()).await;
 }
@@ -249,10 +248,10 @@ async fn continue_task(
     Ok(call!(api, respond_workflow_task_completed, request)?.workflow_task.expect("the next task"))
 }
 
-async fn next_page(api: &Api, workflow_id: &str, token: Bytes, size: i32) -> GetWorkflowExecutionHistoryResponse {
+async fn next_page(api: &Api, run_id: &str, token: Bytes, size: i32) -> GetWorkflowExecutionHistoryResponse {
     let request = GetWorkflowExecutionHistoryRequest {
         namespace: NAMESPACE.into(),
-        execution: Some(execution(workflow_id, "")),
+        execution: Some(execution("w", run_id)),
         next_page_token: token,
         maximum_page_size: size,
         ..Default::default()

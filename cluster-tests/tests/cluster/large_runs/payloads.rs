@@ -62,8 +62,9 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     let result = RespondActivityTaskCompletedRequest { namespace, task_token, result, ..Default::default() };
     call!(api, respond_activity_task_completed, result).expect("completed");
     let signal = format!(r#"{{"input":{{"payloads":[{{"data":"{}"}}]}}}}"#, "AAAA".repeat(BYTES / 3));
-    let path = "/api/v1/namespaces/default/workflows/w/signal/http?noPayloadShorthand";
-    let response = exchange(&cluster.http_address(1), &post(path, "application/json", &signal)).await.expect("sent");
+    let path = "/api/v1/namespaces/default/workflows/w/signal/http";
+    let signal = post(path, "application/json+no-payload-shorthand", &signal);
+    let response = exchange(&cluster.http_address(1), &signal).await.expect("sent");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 
     let task = poll_workflow(&api, NAMESPACE, "q").await;
