@@ -135,7 +135,7 @@ async def test_options_move_a_delayed_activity_to_a_worker(client, worker_client
     handle = await start(client, name, start_delay=HOUR)
     moved = await handle.update_options([ActivityOptionsKeys.task_queue.value_set("elsewhere")])
     assert (moved.task_queue, (await handle.restore_original_options()).task_queue) == ("elsewhere", name)
-    await handle.update_options([ActivityOptionsKeys.start_delay.value_unset()])
+    await handle.update_options([ActivityOptionsKeys.start_delay.value_set(timedelta(0))])
     async with make_worker(worker_client, name):
         assert await handle.result() == "Hello, World!"
 
