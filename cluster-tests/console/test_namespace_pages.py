@@ -70,7 +70,8 @@ def test_an_admin_changes_the_retention_of_outcomes(cluster, page, reader_page, 
     screenshot("retention-dialog")
     page.get_by_role("dialog").get_by_label("Failed").fill("90d")
     submit(page, "Save")
-    expect(card).to_contain_text(re.compile("Default retention7d.*Completed runs36h.*Failed runs90d after they closeHist"))
+    shown = "Default retention7d.*Completed runs36h.*Failed runs90d after they closeHist"
+    expect(card).to_contain_text(re.compile(shown))
     screenshot("retention")
     page.goto(f"/namespaces?name={namespace}")
     expect(rows(page)).to_contain_text(["7dCompleted: 36hFailed: 90d"])

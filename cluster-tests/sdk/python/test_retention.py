@@ -119,7 +119,8 @@ async def test_archived_runs_are_purged_by_outcome_which_frees_their_quota(name,
             return run("temporal", "operator", "namespace", "update", "-n", "default", "--address", address, *flags)
 
         async def is_full():
-            return json.loads(await run(PROGRAM, "cluster", "usage", "-n", "default", *target))[0]["stored_bytes"] > 200_000
+            usage = await run(PROGRAM, "cluster", "usage", "-n", "default", *target)
+            return json.loads(usage)[0]["stored_bytes"] > 200_000
 
         target = ["-o", "json", "--address", client.service_client.config.target_host]
         await update("--history-archival-state=enabled", "--visibility-archival-state=enabled")

@@ -31,8 +31,8 @@ class Echo:
 
 async def listed(prefix, *flags, address=NODES[0]):
     """Returns the queues by name without the prefix, and type."""
-    output = await run(PROGRAM, "task-queue", "list", "-o", "json", f"--prefix={prefix}", f"--address={address}", *flags)
-    queues = json.loads(output)
+    flags = ["--output=json", f"--prefix={prefix}", f"--address={address}", *flags]
+    queues = json.loads(await run(PROGRAM, "task-queue", "list", *flags))
     keys = [(queue["task_queue"].removeprefix(prefix), queue["type"]) for queue in queues]
     assert len(set(keys)) == len(keys) and keys == sorted(keys, key=lambda key: key[0])
     return dict(zip(keys, queues))
@@ -145,7 +145,8 @@ async def test_each_version_has_exactly_its_own_backlog_under_a_ramp(client, nam
         described = [await api.describe_version(build_id, report_task_queue_stats=True) for build_id in "12"]
         own = [int(it["version_task_queues"][0]["stats"].get("approximate_backlog_count", 0)) for it in described]
         in_list = (await listed(name))["", "workflow"]["versions"]
-        return counts if own == counts[:2] and counts == [in_list.get(it, {"backlog": 0})["backlog"] for it in names] else None
+        in_list = [in_list[it]["backlog"] if it in in_list else 0 for it in names]
+        return counts if (own, in_list) == (counts[:2], counts) else None
 
     async def take(build_id):
         while not (task := await api.poll(build_id)).get("task_token"):
