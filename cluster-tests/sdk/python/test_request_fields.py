@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import subprocess
 import urllib.error
 import urllib.request
 
@@ -11,6 +12,7 @@ import pytest
 from temporalio.api.command.v1 import Command
 from temporalio.api.common.v1 import TimeSkippingStatePropagation
 from temporalio.api.enums.v1 import CommandType, TaskQueueType
+from temporalio.api.operatorservice.v1 import SoftDeleteNamespaceRequest
 from temporalio.api.workflowservice.v1 import (
     DescribeTaskQueueRequest,
     ExecuteMultiOperationRequest,
@@ -20,9 +22,11 @@ from temporalio.api.workflowservice.v1 import (
     UpdateNamespaceRequest,
     UpdateTaskQueueConfigRequest,
 )
+from temporalio.client import Client
+from temporalio.common import Priority
 from temporalio.service import RPCStatusCode
 
-from conftest import NODES, free_port, make_worker, rpc_error
+from conftest import NODES, PROGRAM, free_port, make_worker, rpc_error, until
 from test_settings import server
 from workflows import Greeting
 
@@ -129,3 +133,36 @@ async def test_other_fields_are_counted_and_logged_once_and_workers_cause_no_war
         await asyncio.to_thread(process.wait, 60)
     warnings = [line for line in capfd.readouterr().err.splitlines() if "request field" in line]
     assert len(warnings) == 4 and "999" in warnings[0] and "pagesize" in warnings[3], warnings
+
+
+async def test_newer_fields_reach_no_row_before_the_upgrade_is_finalized(name, tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+    flags = [f"--data-dir={tmp_path}", f"--listen={address}", f"--internal-listen=127.0.0.1:{free_port()}"]
+    flags += ["--bootstrap", "--replication-factor=1", "--feature-level-max=2", "--no-http"]
+
+    async def is_healthy():
+        command = [PROGRAM, "cluster", "health", "--allow-too-few-nodes", f"--address={address}"]
+        return (await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=60)).returncode == 0
+
+    with subprocess.Popen([PROGRAM, "start", *flags]) as process:
+        try:
+            await until(is_healthy)
+            client = await Client.connect(address)
+            request = start(name, propagated_nexus_serialization_context={"endpoint": "e"})
+            await client.workflow_service.start_workflow_execution(request, retry=True)
+            history = await client.get_workflow_handle(name).fetch_history()
+            started = history.events[0].workflow_execution_started_event_attributes
+            assert not started.HasField("propagated_nexus_serialization_context")
+            await client.start_workflow("Idle", id="urgent", task_queue=name, priority=Priority(priority_key=1))
+            assert (await client.count_workflows("TemporalPriorityKey = 1")).count == 0
+
+            limit = UpdateTaskQueueConfigRequest(namespace="default", task_queue=name)
+            limit.update_queue_concurrency_limit.SetInParent()
+            for call in [
+                client.workflow_service.update_task_queue_config(limit, retry=True),
+                client.operator_service.soft_delete_namespace(SoftDeleteNamespaceRequest(namespace="default")),
+            ]:
+                status, message = await rpc_error(call)
+                assert status == RPCStatusCode.FAILED_PRECONDITION and "needs feature level 3" in message
+        finally:
+            process.kill()

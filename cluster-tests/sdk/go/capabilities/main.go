@@ -1,4 +1,4 @@
-// Uses the capabilities that the Python SDK does not look at, on the server at BRISTLECONE_ADDRESS.
+// Uses the capabilities that the Python SDK does not know or look at, on the server at BRISTLECONE_ADDRESS.
 package main
 
 import (
@@ -7,6 +7,7 @@ import (
 	"log"
 	"os"
 
+	"go.temporal.io/api/enums/v1"
 	"go.temporal.io/api/serviceerror"
 	"go.temporal.io/api/workflowservice/v1"
 	"go.temporal.io/sdk/client"
@@ -16,7 +17,21 @@ import (
 )
 
 func main() {
-	internalErrorsAreNotRetried(os.Getenv("BRISTLECONE_ADDRESS"))
+	address := os.Getenv("BRISTLECONE_ADDRESS")
+	internalErrorsAreNotRetried(address)
+	fairnessIsEnabled(address)
+}
+
+func fairnessIsEnabled(address string) {
+	temporal, err := client.Dial(client.Options{HostPort: address})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer temporal.Close()
+	queue, err := temporal.DescribeTaskQueue(context.Background(), "any", enums.TASK_QUEUE_TYPE_ACTIVITY)
+	if !queue.GetFairnessEnabled() {
+		log.Fatalf("fairness is not enabled: %v", err)
+	}
 }
 
 // The SDK retries INTERNAL unless the server says that it uses UNAVAILABLE for every error that may pass. No valid call
