@@ -25,7 +25,7 @@ def test_a_workflow_limit_is_managed_and_explains_why_a_run_waits(cluster, page,
     button(keys, "Edit").click()
     page.get_by_label("Running workflows").fill("7")
     submit(page, "Save")
-    expect(rows(keys).get_by_role("cell")).to_contain_text(["acme", "At its limit", "7", "1", "2"])
+    expect(rows(keys).get_by_role("cell")).to_contain_text(["acme", "Total limit reached", "7", "1", "2"])
     screenshot("workflow-limits")
     assert_fits(page)
 

@@ -119,8 +119,8 @@ class Shop:
         await until(lambda: self.limit("set", *arguments))
         await until(lambda: self.limit("list"))
 
-    async def start(self, *ids, kind="Export", key=None, **options):
-        priority = Priority(fairness_key=key)
+    async def start(self, *ids, kind="Export", key=None, priority=None, **options):
+        priority = Priority(priority_key=priority, fairness_key=key)
         for id in ids:
             await self.client.start_workflow(kind, id=id, task_queue=QUEUE, priority=priority, **options)
 
@@ -134,6 +134,11 @@ class Shop:
         """Returns whether exactly these workflows wait. The time that a schedule appends to an id is ignored."""
         runs = self.client.list_workflows("WaitsForLimit = true")
         return sorted([run.id.split("-")[0] async for run in runs]) == sorted(ids.split())
+
+    async def counts(self, running, waiting):
+        """Returns whether the namespace's only limit shows these numbers."""
+        statuses = [it["status"] for it in await self.limit("list") or []]
+        return [(it["running"], it["waiting"]) for it in statuses] == [(running, waiting)]
 
     async def expect(self, running, waiting):
         """Waits until exactly these workflows are open, and checks that a worker runs those that do not wait."""
@@ -177,12 +182,7 @@ async def test_starts_wait_in_order_and_every_ending_frees_a_permit(shop):
     await shop.expect("a unlimited", "b c d e f g")
     assert await shop.are_waiting("b c d e f g")
     assert not await shop.has_had_a_task("b")
-
-    async def is_counted():
-        statuses = {it["workflow_type"]: it["status"] for it in await shop.limit("list") or []}
-        return {kind: (it["running"], it["waiting"]) for kind, it in statuses.items()} == {"Export": (1, 6)}
-
-    await until(is_counted)
+    await until(lambda: shop.counts(running=1, waiting=6))
     delete = messages.DeleteWorkflowExecutionRequest(
         namespace=shop.client.namespace, workflow_execution=WorkflowExecution(workflow_id="e")
     )
@@ -213,6 +213,7 @@ async def test_a_waiting_run_keeps_its_messages_and_can_be_ended_at_once(shop):
     assert isinstance(await failure_of(shop["canceled"]), CancelledError)
     assert isinstance(await failure_of(shop["expired"]), TimeoutError)
     await shop.expect("", "signaled asked patient")
+    await until(lambda: shop.counts(running=0, waiting=3))
     assert not answers.done() and not await shop.has_had_a_task("canceled")
 
     await shop.set("--type=Export", "--max=3")
@@ -259,6 +260,19 @@ async def test_the_limits_of_a_type_and_of_a_key_both_apply_and_block_nobody_els
         return keys == [(2, "key-limit"), (0, None)]
 
     await until(is_described)
+
+
+async def test_urgent_runs_go_first_and_fairness_keys_take_turns(shop):
+    await shop.set("--type=Export", "--max=1")
+    await shop.start("first")
+    await shop.start("a1", "a2", "a3", key="a")
+    await shop.start("b1", key="b")
+    await shop.start("urgent", priority=1)
+    await until(lambda: shop.counts(running=1, waiting=5))
+    order = "first urgent a1 b1 a2 a3".split()
+    while order:
+        await shop.expect(order[0], " ".join(order[1:]))
+        await shop.end(order.pop(0))
 
 
 async def test_parents_never_wait_for_the_permits_that_they_hold(shop):

@@ -65,7 +65,9 @@ impl Store {
             Row::Permit { run_id, scheduled_event_id, permit } => {
                 let key = (run_id.clone(), *scheduled_event_id);
                 let changed = if permit.is_some() { self.permits.insert(key) } else { self.permits.remove(&key) };
-                assert!(changed, "a permit was taken or freed twice: {row:?}");
+                // A run's own permit is rewritten when its children or its limits change.
+                let is_rewritten = *scheduled_event_id == 0 && permit.is_some();
+                assert!(changed || is_rewritten, "a permit was taken or freed twice: {row:?}");
             }
             Row::Deadline { due, armed: true } => assert!(self.deadlines.insert(*due), "armed twice: {due}"),
             Row::Deadline { due, armed: false } => assert!(self.deadlines.remove(due), "not armed: {due}"),

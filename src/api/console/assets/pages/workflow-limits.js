@@ -65,7 +65,7 @@ function keysCard(namespace, row, refresh) {
     rows: row.status?.keys ?? [], key: (key) => key.fairnessKey ?? '',
     columns: [
       { title: 'Fairness key', cell: keyName },
-      { title: 'State', cell: state },
+      { title: 'State', cell: keyState },
       { title: 'Limit', class: 'numeric', cell: (key) => key.max },
       { title: 'Running', class: 'numeric', cell: (key) => formatCount(key.running ?? 0) },
       { title: 'Waiting (at least)', class: 'numeric', cell: (key) => formatCount(key.waiting ?? 0) },
@@ -81,6 +81,10 @@ function state(status) {
   const keys = Number(status.keysAtLimit ?? 0);
   if (keys === 0) return badge('Has room', 'success');
   return badge(keys === 1 ? '1 key at its limit' : `${formatCount(keys)} keys at their limit`, 'warning');
+}
+
+function keyState(key) {
+  return key.throttle === 'THROTTLE_QUEUE' ? badge('Total limit reached', 'warning') : state(key);
 }
 
 function typeName({ workflowType }) {
