@@ -3,9 +3,7 @@
 import asyncio
 from datetime import timedelta
 
-import pytest
 from temporalio import activity, workflow
-from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
 from conftest import make_worker, start_dev_server
@@ -36,16 +34,15 @@ async def test_accepts_requests_near_the_size_limits(name):
     assert total == 2 * length
 
 
-async def test_rejects_reset_of_a_history_too_large_to_copy(name):
+async def test_resets_a_history_too_large_for_one_entry(name):
     async with await start_dev_server() as env, make_worker(env.client, name):
         handle = await env.client.start_workflow(Account.run, id=name, task_queue=name)
         for _ in range(9):
             await handle.signal(Account.note, "x" * 1_900_000)
             # The query makes each signal get its own workflow task.
             assert await handle.query(Account.balance) == 0
-        with pytest.raises(RPCError) as error:
-            await reset(env.client, handle, (await completed_tasks(handle))[-1])
-        assert error.value.status == RPCStatusCode.INVALID_ARGUMENT
-        assert "too large" in error.value.message
-        # The rejected reset leaves the workflow unaffected.
-        assert await handle.execute_update(Account.deposit, 3) == 3
+        await reset(env.client, handle, (await completed_tasks(handle))[-1])
+        # The worker replays the copy.
+        current = env.client.get_workflow_handle(name)
+        assert await current.execute_update(Account.deposit, 3) == 3
+        assert (await current.describe()).run_id != handle.result_run_id
