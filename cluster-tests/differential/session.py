@@ -43,10 +43,10 @@ class Session:
         self.transcript = []
         self.requests = 0
 
-    async def call(self, rpc, **fields):
-        """Records a call. Returns its response, or None if it fails."""
+    async def call(self, rpc, label="", **fields):
+        """Records a call, which the guide can name by `label`. Returns its response, or None if it fails."""
         outcome = await self.attempt(rpc, self.request(rpc, **fields))
-        self.transcript.append(compare.Step(rpc, "", compare.flatten_outcome(outcome)))
+        self.transcript.append(compare.Step(rpc, label, compare.flatten_outcome(outcome)))
         return None if isinstance(outcome, RPCError) else outcome
 
     async def validate(self, rpc, request, label):

@@ -53,7 +53,7 @@ async def test_batch_jobs(s):
             "StartBatchOperation", visibility_query=f"WorkflowId = '{s.name}'", reason="why", **job, **operation
         )
         await s.eventually("DescribeBatchOperation", lambda found: found.HasField("close_time"), **job)
-    await workflow.history()
+    await s.call("GetWorkflowExecutionHistory", "batch", execution=workflow.execution)
 
 
 @pytest.mark.newer

@@ -205,7 +205,7 @@ async def test_pause_during_a_workflow_task(s):
     task = await workflow.poll()
     await s.call("PauseWorkflowExecution", **target)
     await workflow.describe()
-    await workflow.respond(task, schedule_activity("a", workflow.id), force_create_new_workflow_task=True)
+    await workflow.respond(task, schedule_activity("a", workflow.id))
     await workflow.inspect()
     await s.call("UnpauseWorkflowExecution", **target)
     await workflow.inspect()

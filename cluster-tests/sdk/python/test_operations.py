@@ -27,6 +27,7 @@ from temporalio.api.enums.v1 import (
     TaskQueueKind,
     WorkerStatus,
     WorkflowExecutionStatus,
+    WorkflowTaskFailedCause,
 )
 from temporalio.api.namespace.v1 import UpdateNamespaceInfo
 from temporalio.api.operatorservice.v1 import DeleteNamespaceRequest
@@ -200,6 +201,20 @@ async def test_pause_and_unpause(client, clients, worker_client, name):
         await handle.signal(Steps.end)
         assert await handle.result() == 4
         assert (await client.count_workflows(f"WorkflowId='{name}' AND TemporalPauseInfo IS NULL")).count == 1
+
+
+async def test_a_pause_fails_the_workflow_task_that_waits(client, worker_client, name):
+    handle = await client.start_workflow(Steps.run, id=name, task_queue=name)
+    target = {"namespace": client.namespace, "workflow_id": name}
+    await client.workflow_service.pause_workflow_execution(PauseWorkflowExecutionRequest(**target))
+    await client.workflow_service.unpause_workflow_execution(UnpauseWorkflowExecutionRequest(**target))
+    *_, failed, _paused, _unpaused, scheduled = await events_of(client, name)
+    cause = WorkflowTaskFailedCause.WORKFLOW_TASK_FAILED_CAUSE_WORKFLOW_PAUSE_REQUESTED_BEFORE_TASK_STARTED
+    assert failed.workflow_task_failed_event_attributes.cause == cause
+    assert scheduled.workflow_task_scheduled_event_attributes.attempt == 1
+    async with steps_worker(worker_client, name):
+        await handle.signal(Steps.end)
+        assert await handle.result() == 0
 
 
 async def test_updates_workflow_options(client, clients, name):

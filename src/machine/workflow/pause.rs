@@ -3,7 +3,7 @@
 //! # Contract
 //! | While a run is paused | Behaviour |
 //! |---|---|
-//! | Scheduled workflow task | Removed from the backlog until the run is unpaused |
+//! | Scheduled workflow task | Fails, as in Temporal 1.32. Unpausing schedules a new one |
 //! | Started workflow task | Continues, but no new task follows it |
 //! | Activities that are scheduled or in retry backoff | Removed from the backlog; their timeouts still apply |
 //! | Started activities | Continue |
@@ -16,6 +16,7 @@ use alloc::string::ToString;
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
     WorkflowExecutionPausedEventAttributes, WorkflowExecutionUnpausedEventAttributes,
@@ -26,6 +27,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::context::Limits;
 use crate::entity::draft::Draft;
+use crate::workflow::event;
 use crate::{Step, reply};
 
 /// Handles PauseWorkflowExecution. A retry with the same request id succeeds without a change.
@@ -52,6 +54,11 @@ pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseWorkflowExecutionReques
         request_id: request.request_id.clone(),
     };
     draft.add_ignorable(&run_id, Attributes::WorkflowExecutionPausedEventAttributes(attributes));
+    if !draft.run(&run_id).has_started_task() {
+        let cause = WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted;
+        draft.fail_workflow_task(&run_id, cause, None, event::SERVER, "");
+        draft.flush_buffer_for_task(&run_id);
+    }
     draft.finish(reply::done())
 }
 

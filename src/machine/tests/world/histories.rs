@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_proto::temporal::api::enums::v1::EventType as E;
+use bristlecone_proto::temporal::api::enums::v1::{EventType as E, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
@@ -81,7 +81,10 @@ fn references(attributes: &A) -> Option<References> {
     let alone = |id: i64, kind: E| References { ends: (id, kind), start: None };
     Some(match attributes {
         A::WorkflowTaskCompletedEventAttributes(a) => task(a.scheduled_event_id, a.started_event_id, Always),
-        A::WorkflowTaskFailedEventAttributes(a) => task(a.scheduled_event_id, a.started_event_id, Always),
+        A::WorkflowTaskFailedEventAttributes(a) => {
+            let is_pause = a.cause() == WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted;
+            task(a.scheduled_event_id, a.started_event_id, if is_pause { IfAny } else { Always })
+        }
         A::WorkflowTaskTimedOutEventAttributes(a) => task(a.scheduled_event_id, a.started_event_id, IfAny),
         A::ActivityTaskCompletedEventAttributes(a) => activity(a.scheduled_event_id, a.started_event_id, Always),
         A::ActivityTaskFailedEventAttributes(a) => activity(a.scheduled_event_id, a.started_event_id, Always),

@@ -142,14 +142,16 @@ fn add_reset_point(
 
 /// Folds a WorkflowTaskFailed event.
 pub fn failed_event(run: &mut Run, a: &WorkflowTaskFailedEventAttributes, limits: &Limits) {
-    let cause = cause_name(a.cause());
-    run.head.last_problem = format!("category=WorkflowTaskFailed,cause=WorkflowTaskFailedCause{cause}");
+    if is_problem(a.cause()) {
+        let cause = cause_name(a.cause());
+        run.head.last_problem = format!("category=WorkflowTaskFailed,cause=WorkflowTaskFailedCause{cause}");
+    }
     failed(run, a.cause(), limits);
 }
 
 /// Applies a workflow task failure, whether or not an event was written for it.
 pub fn failed(run: &mut Run, cause: WorkflowTaskFailedCause, limits: &Limits) {
-    not_completed(run, true, limits);
+    not_completed(run, is_problem(cause), limits);
     match cause {
         WorkflowTaskFailedCause::ResetWorkflow | WorkflowTaskFailedCause::FailoverCloseCommand => {
             run.head.next_workflow_task_attempt = 1;
@@ -157,6 +159,11 @@ pub fn failed(run: &mut Run, cause: WorkflowTaskFailedCause, limits: &Limits) {
         WorkflowTaskFailedCause::UnhandledCommand => run.head.close_attempted = true,
         _ => {}
     }
+}
+
+/// Returns whether a failure counts against the workflow. A pause only withdraws a task that no worker has seen.
+fn is_problem(cause: WorkflowTaskFailedCause) -> bool {
+    cause != WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted
 }
 
 /// Folds a WorkflowTaskTimedOut event.
