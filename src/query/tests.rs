@@ -405,7 +405,7 @@ fn datetimes_of_any_year_are_compared_and_sorted_exactly() {
 
 #[test]
 fn parses_group_by_status() {
-    assert_eq!(parse("GROUP BY ExecutionStatus").expect("valid").group_by, Some(crate::GroupBy::Status));
+    assert_eq!(parse("GROUP BY ExecutionStatus").expect("valid").group_by, Some(GroupBy::Status));
     let filter = parse("WorkflowType = 'Order' group by `ExecutionStatus`").expect("valid");
     assert!(filter.group_by.is_some() && filter.matches(&execution()));
 }
@@ -547,7 +547,7 @@ proptest! {
     #[test]
     fn filter_round_trips_through_text(
         condition in proptest::option::of(condition()),
-        group_by in proptest::option::of(proptest::sample::select(vec![crate::GroupBy::Status, crate::GroupBy::Stuck])),
+        group_by in proptest::option::of(proptest::sample::select(vec![GroupBy::Status, GroupBy::Stuck])),
         order_by in proptest::collection::vec(sort(), 0..3),
     ) {
         let mut order_by = order_by;

@@ -25,7 +25,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     match target.output {
         Output::Json => print_json(&json!({ "namespace": namespace, "soft_deleted": true })),
         Output::Table => {
-            print_line(format_args!("namespace {namespace} was soft-deleted; `cluster undelete` restores it"))
+            print_line(format_args!("namespace {namespace} was soft-deleted; `cluster undelete` restores it"));
         }
     }
     Ok(Outcome::Done)

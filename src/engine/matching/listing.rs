@@ -80,7 +80,9 @@ impl Listing {
         }
         for ListedQueue { name, kind, versions, is_lower_bound, .. } in page.queues {
             let key = QueueKey { namespace_id: self.selection.namespace_id.clone(), name, kind };
-            versions.iter().for_each(|(version, load)| self.add(&key, version, load));
+            for (version, load) in &versions {
+                self.add(&key, version, load);
+            }
             if let Some(queue) = self.entry(&key) {
                 queue.is_lower_bound |= is_lower_bound;
             }
@@ -133,7 +135,9 @@ mod tests {
         let (short, long) = (page(&["d", "b", "c", "a"], 2), page(&["b", "c", "e"], 9));
         for sources in [[&short, &long], [&long, &short]] {
             let mut listing = Listing::new(QueueSelection { limit: 9, ..QueueSelection::default() });
-            sources.into_iter().for_each(|source| listing.merge(source.clone()));
+            for source in sources {
+                listing.merge(source.clone());
+            }
             let merged = listing.into_page();
             let counts = merged.queues.iter().map(|it| (it.name.as_str(), it.versions[""].backlog_count));
             assert_eq!((counts.collect::<Vec<_>>(), merged.has_more), (vec![("a", 1), ("b", 2)], true));

@@ -1,9 +1,10 @@
 //! Lists a namespace's task queues.
 //!
 //! # Contract
-//! A page has every selected queue that has a waiting task or a recent poller, or else the call fails. Tasks are counted
-//! by the shards that own them, which are asked until each slot is covered once. Brokers contribute only the pollers,
-//! because they forget queues when they move or run out of room. Nexus tasks come from the nodes on which they wait.
+//! A page has every selected queue that has a waiting task or a recent poller, or else the call fails. Tasks are
+//! counted by the shards that own them, which are asked until each slot is covered once. Brokers contribute only the
+//! pollers, because they forget queues when they move or run out of room. Nexus tasks come from the nodes on which they
+//! wait.
 //!
 //! A page begins after a name, so its position stays valid across splits and failovers.
 
@@ -62,7 +63,9 @@ impl NamespaceData {
         fan_out(parts, SHARDS_AT_ONCE, |asked| self.queues_of_shard(asked, &selection, deadline), take).await?;
         self.queues_of_brokers(&selection, deadline).await?.into_iter().for_each(|page| listing.merge(page));
         let (QueuePage { mut queues, has_more, .. }, now) = (listing.into_page(), self.queues.wall());
-        queues.iter_mut().for_each(|queue| summarize(queue, now));
+        for queue in &mut queues {
+            summarize(queue, now);
+        }
         let after =
             |last: &ListedQueue| QueueSelection { after_name: last.name.clone(), after_kind: last.kind, ..selection };
         let next = queues.last().filter(|_| has_more).map(after);

@@ -15,8 +15,8 @@
 //! A queue with a concurrency limit offers all of its priorities at once, and gives keys with many tasks their own
 //! flows. Otherwise the tasks of a key that is at its limit would keep those of other keys from reaching the broker.
 //!
-//! Each offer also reports the queue's backlog, by the version that its tasks go to. The broker subtracts the tasks that
-//! it dispatches. If others vanish, for example with their workflow, the backlog is reported without any task.
+//! Each offer also reports the queue's backlog, by the version that its tasks go to. The broker subtracts the tasks
+//! that it dispatches. If others vanish, for example with their workflow, the backlog is reported without any task.
 //!
 //! A *round* offers every queue again, or sends its digest. It is rate limited, so that a shard with many queues does
 //! not flood its broker connections. A round serves namespaces round-robin, and never delays new tasks.

@@ -6,9 +6,9 @@
 //! one in effect when the run closed. The close time of a run that skipped time is ahead of real time, so such runs
 //! have a second index row, with the real time. The sweep reads those rows too.
 //!
-//! If outcomes have different retentions, the sweep reads the index of each status instead of the one of all runs, so it
-//! never visits the runs that are kept for longer. Only the rows with real times have no status. There it has to pass
-//! over such runs, and then pauses for longer between sweeps.
+//! If outcomes have different retentions, the sweep reads the index of each status instead of the one of all runs, so
+//! it never visits the runs that are kept for longer. Only the rows with real times have no status. There it has to
+//! pass over such runs, and then pauses for longer between sweeps.
 //!
 //! A sweep proceeds in pages, and reads the next only when the purges of the last have ended. It continues after the
 //! last run that it found, so runs that cannot be purged do not block the others. Pages are small and have pauses in

@@ -182,7 +182,8 @@ async fn a_workers_pages_end_where_its_task_began() {
         namespace_id: "n".into(),
         workflow_id: "w".into(),
         virtual_events: events(&[4, 5]),
-        archived_close_time: None,
+        is_for_worker: true,
+        ..HistoryPageToken::default()
     };
     model.append(&[4], false);
     assert_eq!(forward(&model, "temporal-go", &tokens().seal(&token), 0, false).await, (vec![3, 4, 5], Bytes::new()));

@@ -28,7 +28,9 @@ impl Brokers {
                     *load = sum_of_loads([&*load, &QueueLoad { pollers, last_poll_time, ..QueueLoad::default() }]);
                 }
             }
-            versions.iter().for_each(|(version, load)| listing.add(key, version, load));
+            for (version, load) in &versions {
+                listing.add(key, version, load);
+            }
         }
     }
 

@@ -463,6 +463,7 @@ fn configs(queue_rate: Option<f32>, key_rate: Option<f32>) -> QueueConfigs {
         queue_rate_limit: queue_rate.map(limit),
         fairness_keys_rate_limit_default: key_rate.map(limit),
         fairness_weight_overrides: [("heavy".to_owned(), 3.0)].into(),
+        ..TaskQueueConfig::default()
     };
     let key = key();
     Arc::new([((key.namespace_id, key.kind, key.name), Arc::new(config))].into())

@@ -5,6 +5,7 @@
 //! message fails the workflow task. A message about an update that was lost in a leader change is still applied if it
 //! includes the original request.
 
+use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -31,9 +32,9 @@ const CAUSE: Cause = Cause::BadUpdateWorkflowExecutionMessage;
 const PROTOCOL: &str = "temporal.api.update.v1";
 
 enum Body {
-    Acceptance(Acceptance),
-    Rejection(Rejection),
-    Response(Response),
+    Acceptance(Box<Acceptance>),
+    Rejection(Box<Rejection>),
+    Response(Box<Response>),
 }
 
 /// Removes the message that a ProtocolMessage command references from `ctx`, and applies it.
@@ -74,8 +75,8 @@ pub(crate) fn apply(draft: &mut Draft<'_>, run_id: &str, message: &ProtocolMessa
     }
     match body {
         Body::Acceptance(acceptance) => accept(draft, run_id, id, state, &acceptance),
-        Body::Rejection(rejection) => reject(draft, run_id, id, state, rejection),
-        Body::Response(response) => complete(draft, run_id, id, state, response),
+        Body::Rejection(rejection) => reject(draft, run_id, id, state, *rejection),
+        Body::Response(response) => complete(draft, run_id, id, state, *response),
     }
 }
 
@@ -106,11 +107,11 @@ fn read(message: &ProtocolMessage, draft: &Draft<'_>) -> Result<Body, CommandFai
     let value = body.value.as_slice();
     let decode_error = |error: prost::DecodeError| bad(format!("unable to unmarshal request: {error}"));
     if is::<Acceptance>(body) {
-        Acceptance::decode(value).map(Body::Acceptance).map_err(decode_error)
+        Acceptance::decode(value).map(|acceptance| Body::Acceptance(acceptance.into())).map_err(decode_error)
     } else if is::<Rejection>(body) {
-        Rejection::decode(value).map(Body::Rejection).map_err(decode_error)
+        Rejection::decode(value).map(|rejection| Body::Rejection(rejection.into())).map_err(decode_error)
     } else if is::<Response>(body) {
-        Response::decode(value).map(Body::Response).map_err(decode_error)
+        Response::decode(value).map(|response| Body::Response(response.into())).map_err(decode_error)
     } else {
         Err(bad(format!("Message type *update.{message_type} not supported")))
     }
