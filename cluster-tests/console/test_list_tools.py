@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from playwright.sync_api import expect
 
 from harness import unique
@@ -32,7 +33,7 @@ def test_a_built_filter_is_sorted_by_a_custom_column_and_saved(cluster, page, sc
     expect(rows(page)).to_have_count(3)
 
     button(page, "Columns").click()
-    fill(page, {"Total": True, "due-at": True, "Task queue": False})
+    fill(page, {"Total": True, "due-at": True, "Task queue": False, "Run ID": False})
     screenshot("columns")
     submit(page, "Apply")
     link(page, "Total").click()
@@ -67,6 +68,7 @@ def test_a_built_filter_is_sorted_by_a_custom_column_and_saved(cluster, page, sc
     expect(rows(page)).to_have_text([re.compile("none")])
 
 
+@pytest.mark.full
 def test_workers_are_listed_with_their_sdk_and_slots(cluster, client, page, screenshot):
     namespace, queue = cluster.create_namespace("fleet"), unique("mail")
     page.goto(f"/namespaces/{namespace}/workflows")

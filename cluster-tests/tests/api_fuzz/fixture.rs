@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::enums::v1::{CommandType, IndexedValueType}
 use bristlecone_proto::temporal::api::namespace::v1::NamespaceFilter;
 use bristlecone_proto::temporal::api::nexus::v1::{EndpointSpec, EndpointTarget, endpoint_target};
 use bristlecone_proto::temporal::api::operatorservice::v1::{
-    AddSearchAttributesRequest, CreateNexusEndpointRequest, DeleteNamespaceRequest,
+    AddSearchAttributesRequest, CreateNexusEndpointRequest, DeleteNamespaceRequest, RestoreNamespaceRequest,
 };
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleAction, ScheduleSpec, schedule_action};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
@@ -55,6 +55,11 @@ impl Tenant {
         let search_attributes = attributes.map(|(name, kind)| (name.to_owned(), kind.into())).collect();
         client.call::<_, ()>(0, &AddSearchAttributesRequest { search_attributes, namespace: namespace() }).await?;
         Ok(Self { name })
+    }
+
+    /// Ends a soft deletion of the namespace, if there is one.
+    pub async fn restore(&self, client: &Client) -> Result<(), Status> {
+        client.call(0, &RestoreNamespaceRequest { namespace: self.name.clone(), ..Default::default() }).await
     }
 
     /// Lists the namespace's entities and reads some of its workflows through every node, then deletes the namespace.

@@ -205,6 +205,9 @@ async fn send_requests(
                 if request.is_small() {
                     accepted.push(request.clone());
                 }
+                if method.name() == "SoftDeleteNamespace" {
+                    tenant.restore(client).await?;
+                }
                 if !is_read_only(method) {
                     fixture.verify(client).await?;
                     fixture = Fixture::create(client, &mut tenant, method).await?;
