@@ -166,7 +166,7 @@ mod tests {
                 match treatment {
                     None => undecided.push(field.full_name().to_owned()),
                     Some(Treatment::Honored | Treatment::Optional) => {
-                        messages.extend(field.kind().as_message().cloned())
+                        messages.extend(field.kind().as_message().cloned());
                     }
                     Some(Treatment::Hint | Treatment::Ignored | Treatment::Rejected) => {}
                 }
