@@ -7,7 +7,7 @@ use super::problem::Severity;
 
 /// All keys of Temporal's server v1.31.2, whether or not they are supported here. Sorted, ignoring case.
 const KNOWN: &str = include_str!("known.txt");
-/// Keys that exist only in earlier releases (since v1.0) or in previews of v1.32.
+/// Keys that exist only in earlier releases (since v1.0) or in later ones.
 const OTHER_RELEASES: &str = include_str!("other_releases.txt");
 
 /// Names that other Temporal releases use for a supported setting, each with its current name.
