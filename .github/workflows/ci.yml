@@ -23,9 +23,9 @@ jobs:
       matrix:
         # The long form is divided, because a job may take at most six hours.
         arguments: >-
-          ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '[""]' || '[
+          ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '["", "clippy deploy soak"]' || '[
           "--full sim", "--full faults", "--full cluster restarts upgrade soak",
-          "--full unit tidy fuzz check api-fuzz differential python go typescript java rust security",
+          "--full unit tidy fuzz check clippy api-fuzz differential python go typescript java rust security",
           "--full deploy console monitoring"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ matrix.arguments && 360 || 90 }}
