@@ -26,7 +26,8 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("archival_backlog_runs", "Runs that are due to be archived. Sum over all nodes.").by(NAMESPACE),
     gauge("archival_oldest_age_seconds", "How long the oldest of those runs has been due.").by(NAMESPACE),
     counter("retention_runs_expired", "Runs that were found past their retention, to be archived or purged.")
-        .by(NAMESPACE),
+        .by(NAMESPACE)
+        .on_first_use(),
     counter("archival_runs", "Runs that were archived.").by(NAMESPACE),
     counter("archival_bytes", "Bytes that were uploaded to archives.").by(NAMESPACE),
     counter("archival_histories_lost", "Archived histories that were missing or unreadable when their runs expired.")

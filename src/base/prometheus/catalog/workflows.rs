@@ -18,7 +18,9 @@ pub(super) const METRICS: &[Metric] = &[
     counter("workflow_terminate", "Runs that were terminated.").by(WORKFLOW),
     counter("workflow_continued_as_new", "Runs that continued as new.").by(WORKFLOW),
     histogram("workflow_schedule_to_close_latency", Seconds, "Seconds from a run's start to its close.").by(WORKFLOW),
-    counter("staged_events", "Events that large resets have written to their new runs, chunk by chunk.").by(NAMESPACE),
+    counter("staged_events", "Events that large resets have written to their new runs, chunk by chunk.")
+        .by(NAMESPACE)
+        .on_first_use(),
     histogram("history_size", Bytes, "Bytes in the history of a run when it closes.").by(OPERATION),
     histogram("history_count", Count, "Events in the history of a run when it closes.").by(OPERATION),
     histogram(
