@@ -28,7 +28,7 @@ const TOP: [&str; 16] = [
 ];
 
 /// The directories of the crates. Each may depend only on those before it.
-const CRATES: [&str; 20] = [
+const CRATES: [&str; 21] = [
     "proto/api",
     "proto/raft",
     "proto",
@@ -44,6 +44,7 @@ const CRATES: [&str; 20] = [
     "src/engine",
     "src/backup",
     "src/archive",
+    "src/migrate",
     "src/control",
     "src/api",
     "src/node",

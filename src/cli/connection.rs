@@ -150,10 +150,7 @@ impl ConnectionFlags {
         if self.api_key.is_some() {
             bail!("--api-key (TEMPORAL_API_KEY) and --api-key-file (BRISTLECONE_API_KEY_FILE) cannot be used together");
         }
-        let text =
-            bristlecone_base::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
-        let key = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
-        key.map(|key| Some(key.to_string())).with_context(|| format!("{} contains no key", path.display()))
+        read_api_key(path).map(Some)
     }
 
     fn read_profile(&self) -> anyhow::Result<Profile> {
@@ -219,6 +216,16 @@ impl PemSetting {
             (None, data) => Ok(data.as_ref().map(|data| Pem::new(format_args!("--tls-{name}-data"), data))),
         }
     }
+}
+
+/// Returns the first key in a file, in which blank lines and comments are ignored.
+///
+/// # Errors
+/// The file cannot be read, or has no key.
+pub(super) fn read_api_key(path: &Path) -> anyhow::Result<String> {
+    let text = bristlecone_base::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let key = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+    key.map(str::to_string).with_context(|| format!("{} contains no key", path.display()))
 }
 
 fn read_config_file(path: &Path) -> anyhow::Result<ConfigFile> {

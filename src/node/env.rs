@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use bristlecone_base::listen::FileBudget;
 use bristlecone_engine::routing::new_id;
+use bristlecone_migrate::temporal::{Dialer, SystemDialer};
 use bristlecone_objects::Stores;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
@@ -35,6 +36,8 @@ pub struct Env {
     pub blobs: Stores,
     /// Carries the HTTP requests of callbacks and Nexus operations.
     pub http: Arc<dyn HttpTransport>,
+    /// Connects to the Temporal clusters that namespaces move from and to.
+    pub temporal: Arc<dyn Dialer>,
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
     /// The source of random ids and keys.
@@ -135,6 +138,7 @@ impl Env {
             state,
             blobs: Stores::system(),
             http: Arc::new(SystemHttp::default()),
+            temporal: Arc::new(SystemDialer),
             clock,
             entropy,
             tasks,

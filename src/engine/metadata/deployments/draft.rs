@@ -129,8 +129,10 @@ impl<'a> Draft<'a> {
     }
 
     fn check_size(&self) -> Result<(), Rejection> {
-        let adds_content =
-            matches!(self.change.kind, Some(Kind::RegisterQueue(_) | Kind::UpdateMetadata(_) | Kind::UpdateCompute(_)));
+        let adds_content = matches!(
+            self.change.kind,
+            Some(Kind::RegisterQueue(_) | Kind::UpdateMetadata(_) | Kind::UpdateCompute(_) | Kind::Import(_))
+        );
         let mut added = self.deployment.as_ref().filter(|_| self.stored.is_none()).map_or(0, weigh);
         let mut freed = 0;
         for (build_id, version) in &self.versions {

@@ -20,9 +20,10 @@ mod versions;
 
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::node::deployment_change::Kind;
+use bristlecone_proto::node::deployment_change::{Imported, Kind};
 use bristlecone_proto::node::{DeploymentChange, DeploymentChanged};
 use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bytes::Bytes;
@@ -72,6 +73,7 @@ pub fn change(
         Kind::UpdateCompute(update) => versions::update_compute(&mut draft, update)?,
         Kind::Reactivate(_) => versions::reactivate(&mut draft),
         Kind::RecordDrainage(result) => versions::record_drainage(&mut draft, result),
+        Kind::Import(imported) => import(&mut draft, imported)?,
     }
     draft.finish(rows)
 }
@@ -117,5 +119,23 @@ fn delete(draft: &mut Draft<'_>) -> Result<(), Rejection> {
         return Err(reply::failed_precondition("deployment has versions, can't be deleted"));
     }
     draft.deployment = None;
+    Ok(())
+}
+
+/// Sets a deployment or a version to what the source of a migration has. The limits on their number do not apply.
+fn import(draft: &mut Draft<'_>, imported: &Imported) -> Result<(), Rejection> {
+    let DeploymentChange { namespace_id, deployment_name, build_id, .. } = draft.change;
+    if !draft.view.namespace_by_id(namespace_id).is_some_and(|it| it.record.migration_phase().is_importing()) {
+        return Err(reply::failed_precondition("the namespace is not being copied from Temporal"));
+    }
+    if !build_id.is_empty() {
+        draft.existing()?;
+        let version = WorkerDeploymentVersion { deployment_name: deployment_name.clone(), build_id: build_id.clone() };
+        let entry = imported.version.clone().map(|info| VersionEntry { version, info, ..VersionEntry::default() });
+        draft.set_version(build_id, entry);
+        return Ok(());
+    }
+    let Some(deployment) = imported.deployment.clone() else { return delete(draft) };
+    draft.deployment = Some(record::Deployment { conflict_token: draft.now, ..deployment });
     Ok(())
 }

@@ -1,0 +1,167 @@
+//! `bristlecone migrate plan`: reports what a migration would move, and what it cannot.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use anyhow::anyhow;
+use bristlecone_base::stdio;
+use bristlecone_migrate::plan::{self, Findings, Options, Plan, Runs};
+use bristlecone_migrate::source::Error;
+use bristlecone_migrate::temporal::{Dialer, SystemDialer, check_connection};
+use bristlecone_storage::runtime::{Clock, SystemClock};
+use serde_json::json;
+use tonic::Code;
+
+use super::endpoint::TemporalFlags;
+use crate::Outcome;
+use crate::cluster::view::{period, size};
+use crate::cluster::{Output, table};
+use crate::output::{print_json, print_line};
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0  Everything can move
+  1  Temporal cannot be read
+  2  Something prevents a cutover";
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct Flags {
+    /// Name of the namespace in Temporal.
+    #[arg(short, long, env = "TEMPORAL_NAMESPACE", default_value = "default")]
+    namespace: String,
+    /// Read through the public API only, because Temporal's admin service is closed.
+    #[arg(long)]
+    public_api: bool,
+    /// Read every history instead of a sample, and list every finding.
+    #[arg(long)]
+    thorough: bool,
+    /// Most calls per second to Temporal.
+    #[arg(long, value_name = "CALLS", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: u32,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    temporal: TemporalFlags,
+}
+
+pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
+    let endpoint = flags.temporal.endpoint()?;
+    check_connection(&endpoint).await.map_err(anyhow::Error::msg)?;
+    let connection = SystemDialer.dial(&endpoint).map_err(|status| anyhow!("{}", status.message()))?;
+    let options = Options {
+        namespace: flags.namespace,
+        public_only: flags.public_api,
+        is_thorough: flags.thorough,
+        rate: flags.rate,
+        now: SystemClock.wall(),
+    };
+    let reported = Cell::new(Instant::now());
+    let report = |plan: &Plan| {
+        if reported.get().elapsed() >= PROGRESS_INTERVAL {
+            reported.set(Instant::now());
+            stdio::report(format_args!("read {} open and {} closed runs so far", plan.open.count, plan.closed.count));
+        }
+    };
+    let plan = plan::survey(connection, &options, report).await.map_err(explain)?;
+    match flags.output {
+        Output::Table => print_table(&options, &plan),
+        Output::Json => print_json(&to_json(&options, &plan)),
+    }
+    Ok(if plan.is_blocked() { Outcome::Unhealthy } else { Outcome::Done })
+}
+
+fn explain(error: Error) -> anyhow::Error {
+    match &error {
+        Error::Call(status) if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => {
+            anyhow!("{error}; pass --temporal-api-key or --temporal-tls-cert-path of a caller that may read it")
+        }
+        _ => anyhow!("{error}"),
+    }
+}
+
+fn print_table(options: &Options, plan: &Plan) {
+    print_line(format_args!("Namespace {} ({}) on Temporal {}\n", options.namespace, plan.namespace_id, plan.version));
+    let mut shown = table(&["WHAT MOVES", "COUNT", "HISTORY"]);
+    for (name, runs) in [("Open runs", plan.open), ("Closed runs", plan.closed)] {
+        shown.add_row([name.to_owned(), runs.count.to_string(), size(runs.bytes)]);
+    }
+    for (name, count) in [
+        ("Pending activities", plan.pending_activities.to_string()),
+        ("Schedules", plan.schedules.to_string()),
+        ("Worker deployments", plan.deployments.to_string()),
+        ("Task queue settings", plan.task_queue_configs.to_string()),
+        ("Search attributes", plan.search_attributes.to_string()),
+    ] {
+        shown.add_row([name.to_owned(), count, "-".to_owned()]);
+    }
+    print_line(format_args!("{shown}\n"));
+    let copy_time = period(i64::try_from(plan.copy_time.as_secs()).unwrap_or(i64::MAX));
+    print_line(format_args!("Copying:   at least {copy_time}, at {} calls per second", options.rate));
+    print_line(format_args!("Pause:     about {:.1}s, with {} busy runs", plan.pause.as_secs_f64(), plan.busy_runs));
+    match &plan.way_back_closed {
+        Some(reason) => print_line(format_args!("Way back:  closed. {reason}")),
+        None => print_line("Way back:  open"),
+    }
+    let is_sample = !options.is_thorough && plan.histories_read < plan.open.count + plan.closed.count;
+    let hint = if is_sample { "; --thorough reads all" } else { "" };
+    print_line(format_args!("Histories: {} checked{hint}", plan.histories_read));
+    for is_blocking in [true, false] {
+        for findings in plan.findings.values() {
+            print_findings(findings, is_blocking);
+        }
+    }
+    if !plan.is_blocked() {
+        print_line("\nNothing prevents a cutover.");
+    }
+}
+
+/// Findings of one kind are all blocking, or none is.
+fn print_findings(findings: &Findings, is_blocking: bool) {
+    let Some(first) = findings.examples.first().filter(|first| first.is_blocking == is_blocking) else { return };
+    print_line(format_args!("\n{} ({}):", if is_blocking { "Cannot move" } else { "Note" }, first.kind));
+    for finding in &findings.examples {
+        // Ids come from Temporal's users, who must not control the terminal.
+        let line = format!("{}: {}", finding.subject, finding.problem);
+        print_line(format_args!("  {}", line.replace(char::is_control, "\u{fffd}")));
+    }
+    let more = findings.count - findings.examples.len() as u64;
+    if more > 0 {
+        print_line(format_args!("  and {more} more"));
+    }
+    print_line(format_args!("  Remedy: {}", first.remedy));
+}
+
+fn to_json(options: &Options, plan: &Plan) -> serde_json::Value {
+    let runs = |runs: Runs| json!({ "count": runs.count, "history_bytes": runs.bytes });
+    let findings = plan.findings.values().flat_map(|findings| &findings.examples).map(|it| {
+        json!({
+            "kind": it.kind, "subject": it.subject, "problem": it.problem, "remedy": it.remedy,
+            "is_blocking": it.is_blocking,
+        })
+    });
+    let counts: serde_json::Map<_, _> =
+        plan.findings.iter().map(|(kind, it)| (kind.clone(), json!(it.count))).collect();
+    let findings: Vec<_> = findings.collect();
+    json!({
+        "namespace": options.namespace,
+        "namespace_id": plan.namespace_id,
+        "temporal_version": plan.version,
+        "open_runs": runs(plan.open),
+        "closed_runs": runs(plan.closed),
+        "histories_read": plan.histories_read,
+        "pending_activities": plan.pending_activities,
+        "busy_runs": plan.busy_runs,
+        "schedules": plan.schedules,
+        "worker_deployments": plan.deployments,
+        "task_queue_settings": plan.task_queue_configs,
+        "search_attributes": plan.search_attributes,
+        "copy_seconds": plan.copy_time.as_secs(),
+        "pause_seconds": plan.pause.as_secs_f64(),
+        "way_back": { "is_open": plan.way_back_closed.is_none(), "reason": plan.way_back_closed },
+        "findings": findings,
+        "finding_counts": counts,
+    })
+}

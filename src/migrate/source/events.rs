@@ -1,0 +1,162 @@
+//! Decodes Temporal's events without losing anything, and says whom they involve.
+
+use bristlecone_base::memory::shape::{self, Screen, Seen};
+use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowExecution};
+use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
+use bytes::Bytes;
+use prost::Name;
+
+use super::{Error, Result, Run, refused};
+
+/// The beginnings of the identities with which Temporal itself acts on workflows.
+const SERVER_IDENTITIES: [&str; 4] = ["history-service", "history-resetter", "worker-service", "temporal-scheduler-"];
+/// A field that old releases wrote, and that Temporal has since removed without a replacement.
+const RETIRED_FIELD: (&str, u32) = ("ActivityTaskScheduledEventAttributes", 3);
+
+/// A workflow that another one affects or depends on, in the same namespace.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Relative {
+    /// The workflow id.
+    pub workflow_id: String,
+    /// Empty for the current run.
+    pub run_id: String,
+}
+
+/// Notes the first field that our descriptors lack.
+#[derive(Debug, Default)]
+struct FirstUnknown(Option<(&'static str, u32)>);
+
+/// Returns the other workflows of the namespace that an event names. See also [`linked_run_id`].
+pub fn relatives(namespace_id: &str, event: &HistoryEvent) -> Vec<Relative> {
+    let other = |id: &str, execution: &Option<WorkflowExecution>| {
+        let execution = execution.clone().filter(|_| id.is_empty() || id == namespace_id)?;
+        Some(Relative { workflow_id: execution.workflow_id, run_id: execution.run_id })
+    };
+    let Some(attributes) = &event.attributes else { return Vec::new() };
+    let found = match attributes {
+        A::WorkflowExecutionStartedEventAttributes(it) => {
+            other(&it.parent_workflow_namespace_id, &it.parent_workflow_execution)
+        }
+        A::StartChildWorkflowExecutionInitiatedEventAttributes(it) => {
+            let child = WorkflowExecution { workflow_id: it.workflow_id.clone(), run_id: String::new() };
+            other(&it.namespace_id, &Some(child))
+        }
+        A::ChildWorkflowExecutionStartedEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
+        A::ChildWorkflowExecutionCompletedEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
+        A::ChildWorkflowExecutionFailedEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
+        A::ChildWorkflowExecutionCanceledEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
+        A::ChildWorkflowExecutionTimedOutEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
+        A::ChildWorkflowExecutionTerminatedEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
+        A::ExternalWorkflowExecutionSignaledEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
+        A::ExternalWorkflowExecutionCancelRequestedEventAttributes(it) => {
+            other(&it.namespace_id, &it.workflow_execution)
+        }
+        A::SignalExternalWorkflowExecutionInitiatedEventAttributes(it) => {
+            other(&it.namespace_id, &it.workflow_execution)
+        }
+        A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(it) => {
+            other(&it.namespace_id, &it.workflow_execution)
+        }
+        A::WorkflowExecutionSignaledEventAttributes(it) => other("", &it.external_workflow_execution),
+        A::WorkflowExecutionCancelRequestedEventAttributes(it) => other("", &it.external_workflow_execution),
+        _ => None,
+    };
+    found.into_iter().filter(|relative| !relative.workflow_id.is_empty()).collect()
+}
+
+/// Returns the other run of the same workflow that an event names: a predecessor, a successor, or a reset's base.
+pub fn linked_run_id(event: &HistoryEvent) -> Option<&str> {
+    let run_id = match event.attributes.as_ref()? {
+        A::WorkflowExecutionStartedEventAttributes(it) => &it.continued_execution_run_id,
+        A::WorkflowExecutionContinuedAsNewEventAttributes(it) => &it.new_execution_run_id,
+        A::WorkflowExecutionCompletedEventAttributes(it) => &it.new_execution_run_id,
+        A::WorkflowExecutionFailedEventAttributes(it) => &it.new_execution_run_id,
+        A::WorkflowExecutionTimedOutEventAttributes(it) => &it.new_execution_run_id,
+        A::WorkflowTaskFailedEventAttributes(it) => &it.base_run_id,
+        _ => return None,
+    };
+    Some(run_id.as_str()).filter(|id| !id.is_empty())
+}
+
+/// Returns the identity of the client or worker whose write caused an event. Returns `None` for what Temporal or
+/// another workflow did, and for the start of a task.
+pub fn client_identity(event: &HistoryEvent) -> Option<&str> {
+    let identity = match event.attributes.as_ref()? {
+        A::WorkflowExecutionStartedEventAttributes(it)
+            if it.parent_workflow_execution.is_none() && it.continued_execution_run_id.is_empty() =>
+        {
+            &it.identity
+        }
+        A::WorkflowExecutionSignaledEventAttributes(it) if it.external_workflow_execution.is_none() => &it.identity,
+        A::WorkflowExecutionCancelRequestedEventAttributes(it) if it.external_workflow_execution.is_none() => {
+            &it.identity
+        }
+        A::WorkflowExecutionTerminatedEventAttributes(it) => &it.identity,
+        A::WorkflowExecutionPausedEventAttributes(it) => &it.identity,
+        A::WorkflowExecutionUnpausedEventAttributes(it) => &it.identity,
+        A::WorkflowExecutionOptionsUpdatedEventAttributes(it) if !it.identity.is_empty() => &it.identity,
+        A::WorkflowExecutionUpdateAcceptedEventAttributes(it) => &it.accepted_request.as_ref()?.meta.as_ref()?.identity,
+        A::WorkflowTaskCompletedEventAttributes(it) => &it.identity,
+        A::ActivityTaskCompletedEventAttributes(it) => &it.identity,
+        A::ActivityTaskFailedEventAttributes(it) => &it.identity,
+        A::ActivityTaskCanceledEventAttributes(it) if it.started_event_id != 0 => &it.identity,
+        _ => return None,
+    };
+    Some(identity.as_str()).filter(|identity| !SERVER_IDENTITIES.iter().any(|own| identity.starts_with(own)))
+}
+
+/// Decodes a message that holds events of `run`, and refuses it if that would drop a field.
+pub(super) fn decode<M: Name + Default>(run: &Run, encoded: Bytes) -> Result<M> {
+    let mut unknown = FirstUnknown::default();
+    let checked = shape::check_screened(M::PACKAGE, M::NAME, encoded, &mut unknown)
+        .map_err(|rejection| bad_history(run, &rejection.message))?;
+    if let Some((message, number)) = unknown.0 {
+        return Err(unknown_content(run, &format!("field {number} of {message}")));
+    }
+    M::decode(checked.bytes).map_err(|error| bad_history(run, &error.to_string()))
+}
+
+pub(super) fn decode_event(run: &Run, encoded: Bytes) -> Result<HistoryEvent> {
+    let event = decode(run, encoded)?;
+    check_type(run, &event)?;
+    Ok(event)
+}
+
+pub(super) fn check_type(run: &Run, event: &HistoryEvent) -> Result<()> {
+    if event.event_type() == EventType::Unspecified {
+        return Err(unknown_content(run, &format!("event type {} in event {}", event.event_type, event.event_id)));
+    }
+    Ok(())
+}
+
+pub(super) fn bad_history(run: &Run, reason: &str) -> Error {
+    refused("bad-history", run.subject(), format_args!("its history cannot be read: {reason}"), "delete the run")
+}
+
+fn unknown_content(run: &Run, what: &str) -> Error {
+    let problem = format!("its history has the unknown {what}");
+    refused("unknown-history", run.subject(), problem, "upgrade Bristlecone, or delete the run")
+}
+
+/// Returns the search attributes that an event sets.
+pub(super) fn search_attributes(event: &mut HistoryEvent) -> Option<&mut SearchAttributes> {
+    match event.attributes.as_mut()? {
+        A::WorkflowExecutionStartedEventAttributes(it) => it.search_attributes.as_mut(),
+        A::WorkflowExecutionContinuedAsNewEventAttributes(it) => it.search_attributes.as_mut(),
+        A::StartChildWorkflowExecutionInitiatedEventAttributes(it) => it.search_attributes.as_mut(),
+        A::UpsertWorkflowSearchAttributesEventAttributes(it) => it.search_attributes.as_mut(),
+        _ => None,
+    }
+}
+
+impl Screen for FirstUnknown {
+    fn keeps(&mut self, field: &Seen<'_>) -> bool {
+        if !field.is_known() && !field.is_empty() {
+            let found = Some((field.message.name(), field.number)).filter(|found| *found != RETIRED_FIELD);
+            self.0 = self.0.or(found);
+        }
+        true
+    }
+}

@@ -1,0 +1,260 @@
+//! Reads a run's history in pages, as Temporal's public API would show it.
+//!
+//! # Contract
+//! The batches have consecutive event ids, and end exactly where the state that was read before them ends. Only the
+//! admin service shows the original batches. Elsewhere they are cut by rule.
+
+use std::collections::BTreeMap;
+
+use bristlecone_engine::routing::into_batches;
+use bristlecone_proto::temporal::api::common::v1::{DataBlob, SearchAttributes};
+use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::history::v1::{History as Batch, HistoryEvent};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    GetWorkflowExecutionHistoryRequest, GetWorkflowExecutionHistoryResponse, GetWorkflowExecutionHistoryReverseRequest,
+    GetWorkflowExecutionHistoryReverseResponse,
+};
+use bytes::Bytes;
+use tonic::Status;
+
+use super::run::Ties;
+use super::{Error, Result, Run, Settings, Source, events, namespace, wire};
+use crate::temporal::{WORKFLOW_SERVICE, is_too_large};
+
+/// Temporal pages by count. The pages of a history above this size are kept short, to bound their memory.
+const LARGE_BYTES: i64 = 2 << 20;
+const SMALL_HISTORY_PAGE: i64 = 256;
+const LARGE_HISTORY_PAGE_MAX: i64 = 32;
+/// Temporal cannot start in the middle of a history. Above this size, a short tail is read backwards instead.
+const REREAD_BYTES_MAX: i64 = 64 << 10;
+const TAIL_EVENTS_MAX: i64 = 200;
+/// Room for the events that follow while the tail is being asked for.
+const TAIL_SLACK: i64 = 16;
+
+/// Reads the history of one run.
+#[derive(Debug)]
+pub struct History {
+    source: Source,
+    /// Only its ids, sizes and children.
+    run: Run,
+    /// The next event to return.
+    next_event_id: i64,
+    page_size: i32,
+    /// `None` before the first page.
+    token: Option<Bytes>,
+}
+
+impl Source {
+    /// Returns a reader of the run's events from `from_event_id` up to its `next_event_id`.
+    pub fn history(&self, run: &Run, from_event_id: i64) -> History {
+        let page_size = match run.history_bytes {
+            ..=LARGE_BYTES => SMALL_HISTORY_PAGE,
+            // A batch has about three events.
+            bytes => (run.next_event_id.saturating_mul(LARGE_BYTES) / bytes / 3).clamp(1, LARGE_HISTORY_PAGE_MAX),
+        };
+        let children = if run.is_open() && !self.has_admin { run.ties.children.clone() } else { Vec::new() };
+        let run = Run {
+            ties: Ties { namespace_id: run.ties.namespace_id.clone(), children, ..Ties::default() },
+            workflow_id: run.workflow_id.clone(),
+            run_id: run.run_id.clone(),
+            next_event_id: run.next_event_id,
+            history_bytes: run.history_bytes,
+            ..Run::default()
+        };
+        let page_size = i32::try_from(page_size).unwrap_or(1);
+        History { source: self.clone(), run, next_event_id: from_event_id.max(1), page_size, token: None }
+    }
+}
+
+impl History {
+    /// Returns the next batches, or `None` at the end. After a transient error, it can be called again.
+    ///
+    /// # Errors
+    /// - [`Error::Call`]: a call failed. `NOT_FOUND` means that the run has been deleted.
+    /// - [`Error::Refused`]: the history has a gap, or something unknown.
+    /// - [`Error::Stale`].
+    pub async fn next(&mut self) -> Result<Option<Vec<Batch>>> {
+        while self.next_event_id < self.run.next_event_id {
+            let (batches, token) = match self.read_tail().await? {
+                Some(tail) => (tail, Bytes::new()),
+                None => self.read_page().await?,
+            };
+            let batches = self.select(batches)?;
+            let last = batches.last().and_then(|batch| batch.events.last());
+            self.next_event_id = last.map_or(self.next_event_id, |event| event.event_id + 1);
+            if token.is_empty() && self.next_event_id < self.run.next_event_id {
+                return Err(self.ended_early().await);
+            }
+            self.token = Some(token);
+            if !batches.is_empty() {
+                return Ok(Some(batches));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads all wanted events backwards in one call, if that is possible and saves work.
+    async fn read_tail(&self) -> Result<Option<Vec<Batch>>> {
+        let wanted = self.run.next_event_id - self.next_event_id;
+        let is_worthwhile = self.run.history_bytes > REREAD_BYTES_MAX && wanted + TAIL_SLACK < self.next_event_id;
+        if self.token.is_some() || !is_worthwhile || wanted > TAIL_EVENTS_MAX {
+            return Ok(None);
+        }
+        let request = GetWorkflowExecutionHistoryReverseRequest {
+            namespace: self.source.name(),
+            execution: Some(self.run.execution()),
+            maximum_page_size: i32::try_from(wanted + TAIL_SLACK).unwrap_or(i32::MAX),
+            next_page_token: Bytes::new(),
+        };
+        let called = self.source.client.raw(WORKFLOW_SERVICE, "GetWorkflowExecutionHistoryReverse", &request).await;
+        // Reading forwards reports any error that lasts.
+        let Ok(encoded) = called else { return Ok(None) };
+        let response: GetWorkflowExecutionHistoryReverseResponse = events::decode(&self.run, encoded)?;
+        let mut tail = response.history.unwrap_or_default().events;
+        tail.retain(|event| (self.next_event_id..self.run.next_event_id).contains(&event.event_id));
+        tail.reverse();
+        Ok(i64::try_from(tail.len()).is_ok_and(|count| count == wanted).then(|| into_batches(tail)))
+    }
+
+    /// Reads the next page, and returns it with the token of the one after it.
+    async fn read_page(&mut self) -> Result<(Vec<Batch>, Bytes)> {
+        loop {
+            let token = self.token.clone().unwrap_or_default();
+            let page = if self.source.has_admin { self.read_raw(token).await } else { self.read_public(token).await };
+            match page {
+                Err(Error::Call(status)) if is_too_large(&status) && self.page_size > 1 => self.page_size /= 2,
+                page => return page,
+            }
+        }
+    }
+
+    async fn read_raw(&self, next_page_token: Bytes) -> Result<(Vec<Batch>, Bytes)> {
+        let request = wire::GetWorkflowExecutionRawHistoryRequest {
+            namespace_id: self.source.namespace_id().to_owned(),
+            execution: Some(self.run.execution()),
+            start_event_id: 1,
+            maximum_page_size: self.page_size,
+            next_page_token,
+        };
+        let page: wire::GetWorkflowExecutionRawHistoryResponse =
+            self.source.client.admin("GetWorkflowExecutionRawHistory", &request).await?;
+        Ok((self.decode_stored(page.history_batches).await?, page.next_page_token))
+    }
+
+    async fn read_public(&self, next_page_token: Bytes) -> Result<(Vec<Batch>, Bytes)> {
+        let request = GetWorkflowExecutionHistoryRequest {
+            namespace: self.source.name(),
+            execution: Some(self.run.execution()),
+            maximum_page_size: self.page_size,
+            next_page_token,
+            skip_archival: true,
+            ..GetWorkflowExecutionHistoryRequest::default()
+        };
+        let encoded = self.source.client.raw(WORKFLOW_SERVICE, "GetWorkflowExecutionHistory", &request).await?;
+        let page: GetWorkflowExecutionHistoryResponse = events::decode(&self.run, encoded)?;
+        // Temporal can be set to send the stored batches instead.
+        let mut batches = self.decode_stored(page.raw_history).await?;
+        batches.extend(into_batches(page.history.unwrap_or_default().events));
+        Ok((batches, page.next_page_token))
+    }
+
+    /// Decodes batches as Temporal stores them, and gives search attributes the names that clients know.
+    async fn decode_stored(&self, blobs: Vec<DataBlob>) -> Result<Vec<Batch>> {
+        let mut batches = Vec::with_capacity(blobs.len());
+        let mut unnamed = Vec::new();
+        for blob in blobs {
+            let mut batch: Batch = events::decode(&self.run, blob.data)?;
+            for attributes in batch.events.iter_mut().filter_map(events::search_attributes) {
+                unnamed.extend(rename(&self.source.settings, attributes));
+            }
+            batches.push(batch);
+        }
+        // A field without a name belongs to an attribute that has been removed, or to one that is new to us.
+        if !unnamed.is_empty() {
+            let current = namespace::read(&self.source.client).await?;
+            if unnamed.iter().any(|field| knows(&current, field)) {
+                return Err(Error::Stale);
+            }
+        }
+        Ok(batches)
+    }
+
+    /// Keeps the wanted events, and checks them.
+    fn select(&self, mut batches: Vec<Batch>) -> Result<Vec<Batch>> {
+        let mut expected = self.next_event_id;
+        for batch in &mut batches {
+            batch.events.retain(|event| (self.next_event_id..self.run.next_event_id).contains(&event.event_id));
+            for event in &batch.events {
+                if event.event_id != expected {
+                    let reason = format!("event {} is in the place of event {expected}", event.event_id);
+                    return Err(events::bad_history(&self.run, &reason));
+                }
+                self.inspect(event)?;
+                expected += 1;
+            }
+        }
+        batches.retain(|batch| !batch.events.is_empty());
+        Ok(batches)
+    }
+
+    fn inspect(&self, event: &HistoryEvent) -> Result<()> {
+        match &event.attributes {
+            Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) => {
+                self.source.note_task_queue(scheduled.task_queue.as_ref().map_or("", |queue| queue.name.as_str()));
+            }
+            // The public description of a run does not say in which namespaces its children are.
+            Some(Attributes::ChildWorkflowExecutionStartedEventAttributes(started)) => {
+                let run_id = started.workflow_execution.as_ref().map_or("", |child| child.run_id.as_str());
+                self.run.check_child(&started.namespace_id, run_id)?;
+            }
+            _ => {}
+        }
+        events::check_type(&self.run, event)
+    }
+
+    /// Temporal deletes a run's state before its history, so that tells a deletion from damage.
+    async fn ended_early(&self) -> Error {
+        match self.source.look_up(&self.run.workflow_id, &self.run.run_id).await {
+            Ok(Some(_)) => events::bad_history(&self.run, &format!("event {} is missing", self.next_event_id)),
+            Ok(None) => Status::not_found(format!("{} has been deleted", self.run.subject())).into(),
+            Err(error) => error,
+        }
+    }
+}
+
+/// Replaces the names of fields with their aliases, adds the types, and returns the fields that have no name. As in
+/// Temporal, those are dropped only if another field is renamed.
+pub(super) fn rename(settings: &Settings, attributes: &mut SearchAttributes) -> Vec<String> {
+    let is_renamed = attributes.indexed_fields.keys().any(|field| settings.aliases.contains_key(field));
+    let (mut renamed, mut unnamed) = (BTreeMap::new(), Vec::new());
+    for (field, mut value) in std::mem::take(&mut attributes.indexed_fields) {
+        let name = settings.aliases.get(&field).cloned().unwrap_or(field);
+        let registered = settings.record.search_attributes.get(&name).copied();
+        let kind = registered.and_then(|kind| IndexedValueType::try_from(kind).ok());
+        match kind.or_else(|| bristlecone_query::type_of(&name)) {
+            Some(kind) => {
+                value.metadata.entry("type".to_owned()).or_insert_with(|| type_name(kind));
+            }
+            None if bristlecone_query::is_reserved(&name) => {}
+            None => {
+                unnamed.push(name.clone());
+                if is_renamed {
+                    continue;
+                }
+            }
+        }
+        renamed.insert(name, value);
+    }
+    attributes.indexed_fields = renamed;
+    unnamed
+}
+
+fn knows(settings: &Settings, field: &str) -> bool {
+    let name = settings.aliases.get(field).map_or(field, String::as_str);
+    settings.record.search_attributes.contains_key(name)
+}
+
+fn type_name(kind: IndexedValueType) -> Bytes {
+    bristlecone_machine::camel(kind.as_str_name().trim_start_matches("INDEXED_VALUE_TYPE_")).into()
+}

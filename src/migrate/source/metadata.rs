@@ -1,0 +1,257 @@
+//! Reads worker deployments and task queue configurations, and derives the changes that make ours equal to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::deployments::{DeploymentEntry, NamespaceDeployments};
+use bristlecone_proto::node::deployment_change::{self, Imported};
+use bristlecone_proto::node::{DeploymentChange, QueueKey, UpdateQueueConfig, meta_call};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_info::WorkerDeploymentVersionSummary;
+use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
+use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentInfo, WorkerDeploymentVersionInfo};
+use bristlecone_proto::temporal::api::enums::v1::TaskQueueType;
+use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimit, RateLimitConfig, TaskQueue, TaskQueueConfig};
+use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeTaskQueueRequest, DescribeTaskQueueResponse, DescribeWorkerDeploymentRequest,
+    DescribeWorkerDeploymentResponse, DescribeWorkerDeploymentVersionRequest, DescribeWorkerDeploymentVersionResponse,
+    ListWorkerDeploymentsRequest, ListWorkerDeploymentsResponse, UpdateTaskQueueConfigRequest,
+};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+
+use super::{Result, Source, TASK_QUEUES_MAX, unless_missing, unless_unimplemented};
+
+/// The most deployments, versions of one deployment, or task queues that are read at a time.
+const READS_MAX: usize = 8;
+
+/// A worker deployment in our form.
+#[derive(Debug, Clone)]
+pub struct Deployment {
+    /// It has no conflict token.
+    pub record: record::Deployment,
+    /// The versions by build id.
+    pub versions: BTreeMap<String, WorkerDeploymentVersionInfo>,
+}
+
+impl Source {
+    /// Returns the changes that make our deployments and task queue configurations equal to Temporal's, in the order
+    /// in which they must be made. The queues are those that deployments and the runs read so far have named.
+    ///
+    /// # Errors
+    /// A call failed.
+    pub async fn metadata_changes(&self, view: &MetaView) -> Result<Vec<meta_call::Kind>> {
+        let id = self.namespace_id();
+        let ours = || view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter);
+        // The listing lags, so one that it lacks may still exist.
+        let known: BTreeSet<String> = ours().map(|entry| entry.record.name.clone()).collect();
+        let theirs = self.read_deployments_and(known).await?;
+        let mut changes = Vec::new();
+        for entry in ours().filter(|entry| theirs.iter().all(|it| it.record.name != entry.record.name)) {
+            changes.extend(deployment_changes(id, &entry.record.name, Some(entry), None));
+        }
+        for deployment in &theirs {
+            let name = &deployment.record.name;
+            changes.extend(deployment_changes(id, name, view.deployment(id, name), Some(deployment)));
+        }
+        let configured: BTreeSet<String> =
+            view.queue_configs().keys().filter(|key| key.0 == id).map(|key| key.2.clone()).collect();
+        for (queue, config) in self.read_queue_configs_and(configured).await? {
+            let known = view.queue_config(&queue).map(|known| TaskQueueConfig::clone(known)).unwrap_or_default();
+            changes.extend(queue_change(queue, &known, config));
+        }
+        Ok(changes)
+    }
+
+    /// Reads all worker deployments.
+    ///
+    /// # Errors
+    /// A call failed.
+    pub async fn read_deployments(&self) -> Result<Vec<Deployment>> {
+        self.read_deployments_and(BTreeSet::new()).await
+    }
+
+    /// Counts the task queues that have a rate limit or fairness weights, among those that are known so far.
+    ///
+    /// # Errors
+    /// A call failed.
+    pub async fn count_queue_configs(&self) -> Result<usize> {
+        let configs = self.read_queue_configs_and(BTreeSet::new()).await?;
+        Ok(configs.into_iter().filter_map(|(queue, it)| queue_change(queue, &TaskQueueConfig::default(), it)).count())
+    }
+
+    async fn read_deployments_and(&self, mut names: BTreeSet<String>) -> Result<Vec<Deployment>> {
+        let mut request = ListWorkerDeploymentsRequest { namespace: self.name(), ..Default::default() };
+        loop {
+            let page: ListWorkerDeploymentsResponse =
+                unless_unimplemented(self.client.workflow("ListWorkerDeployments", &request).await)?
+                    .unwrap_or_default();
+            names.extend(page.worker_deployments.into_iter().map(|summary| summary.name));
+            if page.next_page_token.is_empty() {
+                break;
+            }
+            request.next_page_token = page.next_page_token;
+        }
+        let reads: Vec<_> = names.into_iter().map(|name| self.read_deployment(name).boxed()).collect();
+        let found: Vec<Option<Deployment>> = stream::iter(reads).buffered(READS_MAX).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    async fn read_deployment(&self, deployment_name: String) -> Result<Option<Deployment>> {
+        let request = DescribeWorkerDeploymentRequest { namespace: self.name(), deployment_name };
+        let described: Option<DescribeWorkerDeploymentResponse> =
+            unless_missing(self.client.workflow("DescribeWorkerDeployment", &request).await)?;
+        let Some(mut info) = described.and_then(|described| described.worker_deployment_info) else { return Ok(None) };
+        let summaries = std::mem::take(&mut info.version_summaries);
+        let reads: Vec<_> = summaries.into_iter().map(|summary| self.read_version(summary).boxed()).collect();
+        let found: Vec<_> = stream::iter(reads).buffered(READS_MAX).try_collect().await?;
+        Ok(Some(Deployment { record: deployment_record(info), versions: found.into_iter().flatten().collect() }))
+    }
+
+    /// The role of a version is taken from its summary, which agrees with the routing that was read with it.
+    async fn read_version(
+        &self,
+        summary: WorkerDeploymentVersionSummary,
+    ) -> Result<Option<(String, WorkerDeploymentVersionInfo)>> {
+        let request = DescribeWorkerDeploymentVersionRequest {
+            namespace: self.name(),
+            deployment_version: summary.deployment_version.clone(),
+            ..DescribeWorkerDeploymentVersionRequest::default()
+        };
+        let described: Option<DescribeWorkerDeploymentVersionResponse> =
+            unless_missing(self.client.workflow("DescribeWorkerDeploymentVersion", &request).await)?;
+        let Some(described) = described else { return Ok(None) };
+        let queues: BTreeSet<(String, i32)> =
+            described.version_task_queues.into_iter().map(|queue| (queue.name, queue.r#type)).collect();
+        for (name, _) in &queues {
+            self.note_task_queue(name);
+        }
+        let info = described.worker_deployment_version_info.unwrap_or_default();
+        let info = WorkerDeploymentVersionInfo {
+            status: summary.status,
+            create_time: info.create_time,
+            routing_changed_time: info.routing_changed_time,
+            current_since_time: summary.current_since_time,
+            ramping_since_time: summary.ramping_since_time,
+            first_activation_time: summary.first_activation_time,
+            last_current_time: summary.last_current_time,
+            last_deactivation_time: summary.last_deactivation_time,
+            ramp_percentage: info.ramp_percentage,
+            task_queue_infos: queues.into_iter().map(|(name, r#type)| VersionTaskQueueInfo { name, r#type }).collect(),
+            drainage_info: summary.drainage_info.filter(|drainage| drainage.status != 0),
+            metadata: info.metadata,
+            compute_config: info.compute_config,
+            last_modifier_identity: info.last_modifier_identity,
+            ..WorkerDeploymentVersionInfo::default()
+        };
+        Ok(Some((summary.deployment_version.unwrap_or_default().build_id, info)))
+    }
+
+    async fn read_queue_configs_and(&self, mut names: BTreeSet<String>) -> Result<Vec<(QueueKey, TaskQueueConfig)>> {
+        names.extend(self.task_queues.lock().iter().take(TASK_QUEUES_MAX).cloned());
+        let mut reads = Vec::new();
+        for name in names {
+            for kind in [TaskQueueType::Workflow, TaskQueueType::Activity, TaskQueueType::Nexus] {
+                reads.push(self.read_queue_config(name.clone(), kind).boxed());
+            }
+        }
+        stream::iter(reads).buffered(READS_MAX).try_collect().await
+    }
+
+    async fn read_queue_config(&self, name: String, kind: TaskQueueType) -> Result<(QueueKey, TaskQueueConfig)> {
+        let request = DescribeTaskQueueRequest {
+            namespace: self.name(),
+            task_queue: Some(TaskQueue { name: name.clone(), ..TaskQueue::default() }),
+            task_queue_type: kind.into(),
+            report_config: true,
+            ..DescribeTaskQueueRequest::default()
+        };
+        let described: DescribeTaskQueueResponse = self.client.workflow("DescribeTaskQueue", &request).await?;
+        // Our kinds of tasks have the same numbers.
+        let queue = QueueKey { namespace_id: self.namespace_id().to_owned(), name, kind: kind.into() };
+        Ok((queue, described.config.unwrap_or_default()))
+    }
+}
+
+#[expect(deprecated, reason = "our rows do not keep the deprecated names")]
+fn deployment_record(info: WorkerDeploymentInfo) -> record::Deployment {
+    let mut routing = info.routing_config.unwrap_or_default();
+    routing.current_version.clear();
+    routing.ramping_version.clear();
+    record::Deployment {
+        name: info.name,
+        create_time: info.create_time,
+        // The cutover fences every shard.
+        propagated_revision: routing.revision_number,
+        routing: Some(routing),
+        last_modifier_identity: info.last_modifier_identity,
+        manager_identity: info.manager_identity,
+        created_by_poll: true,
+        ..record::Deployment::default()
+    }
+}
+
+/// A deployment is written before its versions, and deleted after them.
+fn deployment_changes(
+    namespace_id: &str,
+    name: &str,
+    ours: Option<&DeploymentEntry>,
+    theirs: Option<&Deployment>,
+) -> Vec<meta_call::Kind> {
+    let change = |build_id: &str, imported: Imported| {
+        meta_call::Kind::Deployment(Box::new(DeploymentChange {
+            namespace_id: namespace_id.to_owned(),
+            deployment_name: name.to_owned(),
+            build_id: build_id.to_owned(),
+            kind: Some(deployment_change::Kind::Import(Box::new(imported))),
+            ..DeploymentChange::default()
+        }))
+    };
+    let mut changes = Vec::new();
+    if let Some(theirs) = theirs {
+        let known = ours.map(|entry| record::Deployment { conflict_token: 0, ..entry.record.clone() });
+        if known.as_ref() != Some(&theirs.record) {
+            changes.push(change("", Imported { deployment: Some(theirs.record.clone()), version: None }));
+        }
+        for (build_id, info) in &theirs.versions {
+            if ours.and_then(|entry| entry.version(build_id)).is_none_or(|known| known.info != *info) {
+                changes.push(change(build_id, Imported { deployment: None, version: Some(info.clone()) }));
+            }
+        }
+    }
+    for known in ours.into_iter().flat_map(DeploymentEntry::versions) {
+        if theirs.is_none_or(|theirs| !theirs.versions.contains_key(&known.version.build_id)) {
+            changes.push(change(&known.version.build_id, Imported::default()));
+        }
+    }
+    if theirs.is_none() {
+        changes.push(change("", Imported::default()));
+    }
+    changes
+}
+
+fn queue_change(queue: QueueKey, ours: &TaskQueueConfig, theirs: TaskQueueConfig) -> Option<meta_call::Kind> {
+    let limit = |config: Option<&RateLimitConfig>| -> Option<RateLimit> { config?.rate_limit };
+    let update = |ours: Option<&RateLimitConfig>, theirs: Option<RateLimitConfig>| {
+        let rate_limit = limit(theirs.as_ref());
+        let reason = theirs.and_then(|config| config.metadata).unwrap_or_default().reason;
+        (limit(ours) != rate_limit).then_some(RateLimitUpdate { rate_limit, reason })
+    };
+    let (known, mut weights) = (&ours.fairness_weight_overrides, theirs.fairness_weight_overrides);
+    let removed = known.keys().filter(|key| !weights.contains_key(*key)).cloned().collect();
+    weights.retain(|key, weight| known.get(key) != Some(&*weight));
+    let request = UpdateTaskQueueConfigRequest {
+        update_queue_rate_limit: update(ours.queue_rate_limit.as_ref(), theirs.queue_rate_limit),
+        update_fairness_key_rate_limit_default: update(
+            ours.fairness_keys_rate_limit_default.as_ref(),
+            theirs.fairness_keys_rate_limit_default,
+        ),
+        set_fairness_weight_overrides: weights,
+        unset_fairness_weight_overrides: removed,
+        ..UpdateTaskQueueConfigRequest::default()
+    };
+    (request != UpdateTaskQueueConfigRequest::default()).then(|| {
+        let update = UpdateQueueConfig { queue: Some(queue), request: Some(request), overrides_max: None };
+        meta_call::Kind::UpdateQueueConfig(update)
+    })
+}

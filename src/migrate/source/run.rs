@@ -1,0 +1,234 @@
+//! Reads the state of a run, and decides whether it can move.
+
+use bristlecone_proto::entity::RunState;
+use bristlecone_proto::temporal::api::common::v1::{WorkerVersionStamp, WorkflowExecution, callback};
+use bristlecone_proto::temporal::api::enums::v1::{CallbackState, ParentClosePolicy, WorkflowExecutionStatus};
+use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionResponse;
+use prost_types::Timestamp;
+
+use super::{Error, Relative, Result, Source, refused, relatives};
+
+/// The callback through which Temporal completes a Nexus operation of its own.
+const SYSTEM_CALLBACK: &str = "temporal://system";
+/// The callback through which a schedule learns that its workflow has closed.
+const SCHEDULER_CALLBACK: &str = "temporal://internal";
+const LET_IT_CLOSE: &str = "let the run close before the cutover";
+
+/// The state of a run at one time.
+#[derive(Debug, Clone, Default)]
+pub struct Run {
+    /// The workflow id.
+    pub workflow_id: String,
+    /// The run id.
+    pub run_id: String,
+    /// The status.
+    pub status: WorkflowExecutionStatus,
+    /// The id after that of the last event.
+    pub next_event_id: i64,
+    /// Grows with every write, including a heartbeat.
+    pub transitions: i64,
+    /// The size of the history.
+    pub history_bytes: i64,
+    /// A worker is running a workflow task.
+    pub has_workflow_task: bool,
+    /// The queue of its workflow tasks.
+    pub task_queue: String,
+    /// When it closed.
+    pub close_time: Option<Timestamp>,
+    /// What the importer needs besides the history.
+    pub state: RunState,
+    pub(super) ties: Ties,
+}
+
+/// How a run is connected to others.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Ties {
+    pub namespace_id: String,
+    pub first_run_id: String,
+    pub start_time: Timestamp,
+    /// A reset created it.
+    pub is_reset: bool,
+    /// A later run continues its chain.
+    pub has_successor: bool,
+    pub is_cancel_requested: bool,
+    /// Only one in the same namespace.
+    pub parent: Option<Relative>,
+    /// The children in the same namespace that it has seen start, but not close. The run is the first of the chain.
+    pub children: Vec<(Relative, ParentClosePolicy)>,
+    /// A completion callback is due, and has not been delivered.
+    pub has_due_callback: bool,
+    /// It changed between the two calls that read it.
+    pub is_torn: bool,
+    /// Why it cannot move while it is open.
+    pub obstacle: Option<Obstacle>,
+}
+
+/// Something in an open run that only Temporal can continue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    BuildId(String),
+    OtherNamespace { relation: &'static str, workflow_id: String },
+    NexusOperation(String),
+    NexusCaller,
+    Unknown(String),
+}
+
+impl Source {
+    /// Reads the state of a run, or of the workflow's current run if `run_id` is empty. Returns `None` if there is no
+    /// such run. A current run without callbacks and Nexus operations takes one call.
+    ///
+    /// # Errors
+    /// A call failed, or the run cannot move.
+    pub async fn read_run(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
+        let run = match self.look_up(workflow_id, "").await? {
+            Some(mut current) if run_id.is_empty() || current.run_id == run_id => {
+                current.state.is_current = true;
+                Some(current)
+            }
+            None if run_id.is_empty() => None,
+            current => self.look_up(workflow_id, run_id).await?.map(|mut run| {
+                let first_run_id = current.map(|current| current.ties.first_run_id);
+                run.ties.has_successor = first_run_id.is_some_and(|id| id == run.ties.first_run_id);
+                run
+            }),
+        };
+        let Some(run) = run else { return Ok(None) };
+        if !run.is_open() {
+            return Ok(Some(run));
+        }
+        if let Some(obstacle) = &run.ties.obstacle {
+            return Err(obstacle.refusal(&run));
+        }
+        self.note_task_queue(&run.task_queue);
+        for activity in &run.state.activities {
+            self.note_task_queue(&activity.task_queue);
+        }
+        Ok(Some(run))
+    }
+
+    /// Reads a run, whether or not it can move.
+    pub(super) async fn look_up(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
+        let execution = WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() };
+        if self.has_admin { self.read_stored(execution).await } else { self.read_described(execution).await }
+    }
+}
+
+impl Run {
+    /// Returns whether the run is running or paused.
+    pub fn is_open(&self) -> bool {
+        matches!(self.status, WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused)
+    }
+
+    /// Returns the workflows that this state may have affected, apart from those that its history names: those of its
+    /// buffered events, and once it has closed, its parent and the children to which a close policy applies.
+    pub fn relatives(&self) -> Vec<Relative> {
+        let buffered = self.state.buffered_events.iter().flat_map(|event| relatives(&self.ties.namespace_id, event));
+        let mut found: Vec<Relative> = buffered.collect();
+        if !self.is_open() {
+            let children = self.ties.children.iter().filter(|(_, policy)| *policy != ParentClosePolicy::Abandon);
+            found.extend(children.map(|(child, _)| child.clone()).chain(self.ties.parent.clone()));
+        }
+        found
+    }
+
+    /// Returns how findings name the run.
+    pub fn subject(&self) -> String {
+        format!("workflow {}, run {}", self.workflow_id, self.run_id)
+    }
+
+    pub(super) fn execution(&self) -> WorkflowExecution {
+        WorkflowExecution { workflow_id: self.workflow_id.clone(), run_id: self.run_id.clone() }
+    }
+
+    /// Records the parent, if there is one. `namespace_id` may be empty in old runs.
+    pub(super) fn note_parent(&mut self, namespace_id: &str, parent: Relative) {
+        if parent.workflow_id.is_empty() {
+            return;
+        }
+        if namespace_id.is_empty() || namespace_id == self.ties.namespace_id {
+            self.ties.parent = Some(parent);
+        } else {
+            self.ties.obstacle = Some(Obstacle::OtherNamespace { relation: "parent", workflow_id: parent.workflow_id });
+        }
+    }
+
+    /// Records a pending child. `namespace_id` may be empty in old runs.
+    pub(super) fn note_child(&mut self, namespace_id: &str, child: Relative, policy: i32) {
+        if !namespace_id.is_empty() && namespace_id != self.ties.namespace_id {
+            self.ties.obstacle = Some(Obstacle::OtherNamespace { relation: "child", workflow_id: child.workflow_id });
+        } else if !child.run_id.is_empty() {
+            self.ties.children.push((child, ParentClosePolicy::try_from(policy).unwrap_or_default()));
+        }
+    }
+
+    /// Refuses the run if the child with this first run is pending, and turns out to be in another namespace.
+    pub(super) fn check_child(&self, namespace_id: &str, run_id: &str) -> Result<()> {
+        if namespace_id.is_empty() || namespace_id == self.ties.namespace_id {
+            return Ok(());
+        }
+        let Some((child, _)) = self.ties.children.iter().find(|(child, _)| child.run_id == run_id) else {
+            return Ok(());
+        };
+        Err(Obstacle::OtherNamespace { relation: "child", workflow_id: child.workflow_id.clone() }.refusal(self))
+    }
+
+    /// Records whether the run is versioned in one of the ways that deployments have replaced.
+    pub(super) fn note_build_id(&mut self, assigned: String, stamp: Option<WorkerVersionStamp>) {
+        let stamped = stamp.filter(|stamp| stamp.use_versioning && self.state.versioning.is_none());
+        let build_id = Some(assigned).filter(|id| !id.is_empty()).or(stamped.map(|stamp| stamp.build_id));
+        if let Some(build_id) = build_id {
+            self.ties.obstacle = Some(Obstacle::BuildId(build_id));
+        }
+    }
+
+    /// Records the run's callbacks and Nexus operations.
+    pub(super) fn note_calls(&mut self, described: &DescribeWorkflowExecutionResponse) {
+        if let Some(pending) = described.pending_nexus_operations.first() {
+            let name = format!("{}/{} on endpoint {}", pending.service, pending.operation, pending.endpoint);
+            self.ties.obstacle = Some(Obstacle::NexusOperation(name));
+        }
+        for info in &described.callbacks {
+            let url = match info.callback.as_ref().and_then(|callback| callback.variant.as_ref()) {
+                Some(callback::Variant::Nexus(nexus)) => nexus.url.as_str(),
+                _ => SYSTEM_CALLBACK,
+            };
+            let is_finished = matches!(info.state(), CallbackState::Succeeded | CallbackState::Failed);
+            if is_finished || url == SCHEDULER_CALLBACK {
+                continue;
+            }
+            self.ties.has_due_callback |= info.state() != CallbackState::Standby;
+            if url == SYSTEM_CALLBACK {
+                self.ties.obstacle = Some(Obstacle::NexusCaller);
+            }
+        }
+    }
+}
+
+impl Obstacle {
+    fn refusal(&self, run: &Run) -> Error {
+        let (kind, problem, remedy) = match self {
+            Self::BuildId(id) => (
+                "build-id-versioning",
+                format!("it is versioned by build id {id}, without a worker deployment"),
+                "move its workers to worker deployments, or let the run close",
+            ),
+            Self::OtherNamespace { relation, workflow_id } => (
+                "relative-in-other-namespace",
+                format!("its {relation} {workflow_id} is in another namespace"),
+                "let the child close before the cutover",
+            ),
+            Self::NexusOperation(name) => (
+                "pending-nexus-operation",
+                format!("it waits for the Nexus operation {name}, whose result goes to Temporal"),
+                "let the operation finish before the cutover",
+            ),
+            Self::NexusCaller => (
+                "nexus-caller",
+                "it handles a Nexus operation, whose caller only Temporal can reach".to_owned(),
+                LET_IT_CLOSE,
+            ),
+            Self::Unknown(name) => ("unknown-state", format!("its state has the unknown part {name}"), LET_IT_CLOSE),
+        };
+        refused(kind, run.subject(), problem, remedy)
+    }
+}

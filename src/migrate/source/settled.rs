@@ -1,0 +1,85 @@
+//! Finds the effects that Temporal still has to carry from one run to another.
+//!
+//! # Contract
+//! Temporal keeps such effects in queues that cannot be read, so they are inferred from the state at both ends. The
+//! importer finds those that an open run shows by itself: unanswered signals, cancellations and child starts.
+
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::temporal::api::enums::v1::{ParentClosePolicy, WorkflowExecutionStatus};
+
+use super::{Relative, Result, Run, Source};
+
+/// The most resets of a parent that are followed.
+const RESETS_MAX: usize = 16;
+
+impl Source {
+    /// Returns why the run must be read again before a cutover, or `None` if its state is complete. Reads the parent
+    /// and the children of a closed run.
+    ///
+    /// # Errors
+    /// A call failed.
+    pub async fn unsettled(&self, run: &Run) -> Result<Option<String>> {
+        if run.ties.is_torn {
+            return Ok(Some("it changed while it was read".to_owned()));
+        }
+        if run.ties.has_due_callback {
+            return Ok(Some("Temporal has not delivered one of its completion callbacks yet".to_owned()));
+        }
+        if run.is_open() {
+            let may_hide_events = run.has_workflow_task && !self.has_admin;
+            return Ok(may_hide_events.then(|| "a workflow task is running, which hides new events".to_owned()));
+        }
+        // Temporal neither reports a run that a reset has ended, nor applies its close policies.
+        if run.status == WorkflowExecutionStatus::Terminated && !run.state.reset_run_id.is_empty() {
+            return Ok(None);
+        }
+        let is_final = !run.ties.has_successor && run.status != WorkflowExecutionStatus::ContinuedAsNew;
+        if let Some(parent) = run.ties.parent.as_ref().filter(|_| is_final)
+            && self.awaits(parent, run).await?
+        {
+            return Ok(Some(format!("its parent {} has not seen it close yet", parent.workflow_id)));
+        }
+        for (child, policy) in &run.ties.children {
+            if self.escapes(child, *policy, run).await? {
+                return Ok(Some(format!("its close policy has not reached its child {} yet", child.workflow_id)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether `parent`, or the run that it was reset to, still waits for `child`.
+    async fn awaits(&self, parent: &Relative, child: &Run) -> Result<bool> {
+        let mut run_id = parent.run_id.clone();
+        for _ in 0..RESETS_MAX {
+            let Some(found) = self.look_up(&parent.workflow_id, &run_id).await? else { break };
+            if found.is_open() {
+                let mut pending = found.ties.children.iter().map(|(pending, _)| pending);
+                return Ok(
+                    pending.any(|it| it.workflow_id == child.workflow_id && it.run_id == child.ties.first_run_id)
+                );
+            }
+            run_id = found.state.reset_run_id;
+            if run_id.is_empty() {
+                break;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether `child` has yet to be terminated or canceled because `parent` has closed.
+    async fn escapes(&self, child: &Relative, policy: ParentClosePolicy, parent: &Run) -> Result<bool> {
+        if policy == ParentClosePolicy::Abandon {
+            return Ok(false);
+        }
+        let current = self.look_up(&child.workflow_id, "").await?;
+        let Some(current) = current.filter(|it| it.is_open() && it.ties.first_run_id == child.run_id) else {
+            return Ok(false);
+        };
+        // A child can outlive the policy: through a reset, or by continuing as new after it was asked to cancel.
+        let is_later = nanos(&current.ties.start_time) > nanos(&parent.close_time.unwrap_or_default());
+        Ok(match policy {
+            ParentClosePolicy::RequestCancel => !current.ties.is_cancel_requested && !is_later,
+            _ => !(is_later && current.ties.is_reset),
+        })
+    }
+}

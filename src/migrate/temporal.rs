@@ -1,0 +1,144 @@
+//! Calls to a Temporal frontend.
+//!
+//! # Contract
+//! A [`Temporal`] carries bytes, and never retries. A status that Temporal sent is returned as it is, with its details.
+//! A connection that fails is `UNAVAILABLE`, and a deadline that passes is `DEADLINE_EXCEEDED`. After either, the call
+//! may or may not have taken effect.
+
+mod grpc;
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_proto::record::TemporalEndpoint;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use prost::Message;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+
+pub use self::grpc::{SystemDialer, check_connection};
+
+/// The start of the paths of Temporal's workflow service.
+pub const WORKFLOW_SERVICE: &str = "/temporal.api.workflowservice.v1.WorkflowService/";
+/// The start of the paths of Temporal's operator service.
+pub const OPERATOR_SERVICE: &str = "/temporal.api.operatorservice.v1.OperatorService/";
+/// The start of the paths of Temporal's admin service.
+pub const ADMIN_SERVICE: &str = "/temporal.server.api.adminservice.v1.AdminService/";
+/// The limit on a response. It is that of Temporal's own clients.
+pub const RESPONSE_BYTES_MAX: usize = 128 << 20;
+/// The timeout of a [`Client`]'s calls, unless it is changed.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Creates connections. It is part of a node's environment.
+pub trait Dialer: Debug + Send + Sync {
+    /// Returns a connection that is opened on first use, and again after a failure. Keep it for many calls.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if the address, the API key, or a certificate or key is unusable.
+    fn dial(&self, endpoint: &TemporalEndpoint) -> Result<Arc<dyn Temporal>, Status>;
+}
+
+/// A connection to a Temporal frontend.
+pub trait Temporal: Debug + Send + Sync {
+    /// Makes a unary call, and returns the encoded response. Dropping the future cancels the call.
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Bytes, Status>>;
+}
+
+/// A unary call. It has no `Debug`, because it may hold payloads and credentials.
+#[derive(Clone)]
+pub struct Call {
+    /// `/SERVICE/METHOD`.
+    pub path: String,
+    /// The headers. The endpoint's API key, if it has one, replaces `authorization`.
+    pub metadata: MetadataMap,
+    /// The encoded request.
+    pub request: Bytes,
+    /// Enforced here, and sent to Temporal, which ends a long poll shortly before it.
+    pub timeout: Duration,
+}
+
+/// Makes typed calls on behalf of one namespace. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Client {
+    connection: Arc<dyn Temporal>,
+    namespace: String,
+    timeout: Duration,
+}
+
+impl Client {
+    /// Creates a client for the namespace with this name at Temporal.
+    pub fn new(connection: Arc<dyn Temporal>, namespace: &str) -> Self {
+        Self { connection, namespace: namespace.to_owned(), timeout: TIMEOUT }
+    }
+
+    /// Returns a client whose calls have another timeout than 20 s.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// Returns the name of the namespace at Temporal.
+    pub fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    /// Calls a method of the workflow service, such as `DescribeNamespace`.
+    ///
+    /// # Errors
+    /// The call failed, or the response cannot be decoded.
+    pub async fn workflow<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
+        decode(method, self.raw(WORKFLOW_SERVICE, method, request).await?)
+    }
+
+    /// Calls a method of the operator service.
+    ///
+    /// # Errors
+    /// The call failed, or the response cannot be decoded.
+    pub async fn operator<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
+        decode(method, self.raw(OPERATOR_SERVICE, method, request).await?)
+    }
+
+    /// Calls a method of the admin service.
+    ///
+    /// # Errors
+    /// The call failed, or the response cannot be decoded.
+    pub async fn admin<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
+        decode(method, self.raw(ADMIN_SERVICE, method, request).await?)
+    }
+
+    /// Calls a method of `service`, such as [`ADMIN_SERVICE`], and returns the encoded response.
+    ///
+    /// # Errors
+    /// The call failed.
+    pub async fn raw(&self, service: &str, method: &str, request: &impl Message) -> Result<Bytes, Status> {
+        let mut metadata = MetadataMap::new();
+        // Temporal Cloud routes calls with an API key by this header.
+        if let Ok(namespace) = self.namespace.parse() {
+            metadata.insert("temporal-namespace", namespace);
+        }
+        let (path, request) = (format!("{service}{method}"), request.encode_to_vec().into());
+        self.connection.call(Call { path, metadata, request, timeout: self.timeout }).await
+    }
+}
+
+/// Returns whether the same call may succeed later.
+pub fn is_transient(status: &Status) -> bool {
+    match status.code() {
+        Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::Cancelled => true,
+        Code::ResourceExhausted => !is_too_large(status),
+        _ => false,
+    }
+}
+
+/// Returns whether a message exceeded our limit on its size, or that of Temporal or a proxy.
+pub fn is_too_large(status: &Status) -> bool {
+    status.code() == Code::OutOfRange
+        || (status.code() == Code::ResourceExhausted && status.message().contains("larger than max"))
+}
+
+/// Decodes the response of `method`.
+pub(crate) fn decode<R: Message + Default>(method: &str, response: Bytes) -> Result<R, Status> {
+    R::decode(response).map_err(|error| Status::data_loss(format!("cannot decode the response to {method}: {error}")))
+}
