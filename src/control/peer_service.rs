@@ -163,6 +163,8 @@ fn tenant_of(request: &request::Kind) -> Option<(&str, Priority)> {
         request::Kind::NexusTaskResult(result) => Some((&result.token.as_ref()?.namespace_id, Priority::Completion)),
         request::Kind::List(list) => Some((&list.namespace_id, Priority::Normal)),
         request::Kind::ListRemains(list) => Some((&list.namespace_id, Priority::Normal)),
+        request::Kind::ScanRuns(scan) => Some((&scan.namespace_id, Priority::Normal)),
+        request::Kind::ListMarks(list) => Some((&list.namespace_id, Priority::Normal)),
         request::Kind::ListShardQueues(list) => Some((&list.selection.as_ref()?.namespace_id, Priority::Normal)),
         request::Kind::ListNodeQueues(selection) => Some((&selection.namespace_id, Priority::Normal)),
         request::Kind::ListWorkers(list) => Some((&list.namespace_id, Priority::Normal)),
@@ -240,6 +242,8 @@ impl PeerService {
             request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
             request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
             request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,
+            request::Kind::ListMarks(list) => self.namespace_data.serve_marks(list).await,
+            request::Kind::ScanRuns(scan) => self.namespace_data.serve_scan(scan).await,
             request::Kind::ListShardQueues(list) => self.namespace_data.serve_queues(list).await,
             request::Kind::ListNodeQueues(selection) => response::Kind::QueuePage(self.queues.list(selection)),
             request::Kind::Backup(call) => self.backup.serve(*call).await,
@@ -261,6 +265,9 @@ impl PeerService {
             request::Kind::AwaitMetaIndex(index) => {
                 self.router.metadata().await_index(index, deadline.saturating_duration_since(Instant::now())).await;
                 response::Kind::Done(Done {})
+            }
+            request::Kind::AskGateway(ask) => {
+                response::Kind::Gateway(self.router.metadata().serve_gateway(ask, deadline).await)
             }
             request::Kind::Join(join) => self.serve_join(from, join, deadline).await,
             request::Kind::Promise(_) => response::Kind::Failed(unavailable("the node is in a cluster already")),

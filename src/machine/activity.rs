@@ -88,7 +88,10 @@ fn find(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Re
         // After a start is undone, the next start has the same attempt number. Compare the start times as well, so that
         // the token of the undone start is rejected.
         let same_start = target.started_time.is_none() || target.started_time == activity.started_time;
-        if target.attempt != activity.attempt || !same_start {
+        // Anyone can make up an unsigned token, so it is good only for the attempt that had started at the source.
+        let is_trusted =
+            !target.is_imported || (is_started(&activity) && activity.imported_start == activity.started_time);
+        if target.attempt != activity.attempt || !same_start || !is_trusted {
             return Err(gone());
         }
     }

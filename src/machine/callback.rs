@@ -118,7 +118,17 @@ fn registered(run: &Run) -> impl Iterator<Item = (i64, record::Callback)> {
         state: CallbackState::Standby.into(),
         ..record::Callback::default()
     });
-    (0..).zip(rows)
+    // Temporal's schedules learn of a close through a callback, which an imported run still has. Ours need none.
+    let is_scheduled = run.head.scheduled_by.is_some();
+    (0..).zip(rows).filter(move |(_, row)| !(is_scheduled && is_internal(row)))
+}
+
+fn is_internal(row: &record::Callback) -> bool {
+    match row.callback.as_ref().and_then(|callback| callback.variant.as_ref()) {
+        Some(callback::Variant::Nexus(nexus)) => nexus.url == "temporal://internal",
+        Some(callback::Variant::Internal(_)) => true,
+        Some(callback::Variant::NexusHandler(_)) | None => false,
+    }
 }
 
 /// Stores a callback's final state in its run. It succeeded unless there is an `error`.

@@ -139,6 +139,8 @@ pub struct Namespace {
     pub archives: ArchiveParts,
     /// Workflow rules, in evaluation order.
     pub rules: Vec<Rule>,
+    /// The namespace is held for a migration or a restore, so its runs may be copies of runs that live elsewhere.
+    pub is_held: bool,
 }
 
 impl Namespace {

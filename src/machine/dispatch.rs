@@ -20,7 +20,7 @@ use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
     terminate, time_skipping, update, workflow_task,
 };
-use crate::{Row, Step, activity, admission, callback, nexus, reply, schedule};
+use crate::{Row, Step, activity, admission, callback, import, nexus, reply, schedule};
 
 /// Applies an input to the draft's entity.
 pub(crate) fn decide(draft: Draft<'_>, input: &Kind) -> Step {
@@ -104,6 +104,10 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         | Kind::CallbackAttempted(_)
         | Kind::PurgeRun(_)
         | Kind::Delete(_)
+        | Kind::Import(_)
+        | Kind::InspectImport(_)
+        | Kind::AddMark(_)
+        | Kind::ClearMark(_)
         | Kind::PurgeEntity(_) => decide_common(draft, input),
 
         Kind::StartStandalone(_)
@@ -189,6 +193,10 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::Archived(input) => archival::archived(draft, input),
         Kind::CallbackAttempted(input) => callback::attempted(draft, input),
         Kind::PurgeRun(input) => delete::purge(draft, input),
+        Kind::Import(input) => import::import(draft, input),
+        Kind::InspectImport(input) => import::inspect(draft, &input.run_id),
+        Kind::AddMark(input) => import::mark::add(draft, input),
+        Kind::ClearMark(input) => import::mark::clear(draft, input.counter),
         // Namespace deletion sends these two to entities of every kind.
         Kind::Delete(input) => delete::delete(draft, input),
         Kind::PurgeEntity(_) => delete::purge_entity(draft),

@@ -5,7 +5,7 @@
 //! exhaustive, so a new kind of input does not compile until it has all of them.
 
 use bristlecone_proto::entity::input::Kind;
-use bristlecone_proto::entity::{ActivityRef, Input, UpdateWithStart, WorkflowTaskToken};
+use bristlecone_proto::entity::{ActivityRef, Input, UpdateWithStart, WorkflowTaskToken, import};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecutionOptionsRequest;
 
@@ -70,7 +70,7 @@ pub enum Writer {
 pub enum Class {
     /// It has none.
     Plain,
-    /// It may start a run.
+    /// It may start a run, or create its entity in another way.
     StartsRun,
     /// It releases or deletes its entity, and so is accepted in quarantine.
     EndsQuarantine,
@@ -128,6 +128,10 @@ fn row(kind: &Kind) -> (Lane, Priority, Writer, Class, bool) {
         Kind::UpdateWithStart(r)        => (Starts,      Waiter,     Application, StartsRun,      starts_with_id(r)),
         Kind::Reset(_)                  => (Changes,     Normal,     Operator,    StartsRun,      true),
         Kind::Stage(_)                  => (Changes,     Normal,     Operator,    StartsRun,      true),
+        Kind::Import(_)                 => (Starts,      Start,      Operator,    StartsRun,      true),
+        Kind::InspectImport(_)          => (Reads,       Normal,     Internal,    Plain,          true),
+        Kind::AddMark(_)                => (Completions, Completion, Operator,    StartsRun,      true),
+        Kind::ClearMark(_)              => (Changes,     Normal,     Operator,    Plain,          true),
         Kind::PauseWorkflow(r)          => (Changes,     Normal,     Operator,    Plain,          has(&r.request_id)),
         Kind::UnpauseWorkflow(_)        => (Changes,     Normal,     Operator,    Plain,          false),
         Kind::UpdateWorkflowOptions(r)  => (Changes,     Normal,     Operator,    Plain,          !fast_forwards(r)),
@@ -205,6 +209,8 @@ pub(crate) fn target_run(kind: &Kind) -> Option<&str> {
         | Kind::ScheduledStart(_)
         | Kind::Quarantine(_)
         | Kind::Fence(_)
+        | Kind::AddMark(_)
+        | Kind::ClearMark(_)
         | Kind::CreateSchedule(_)
         | Kind::DescribeSchedule(_)
         | Kind::UpdateSchedule(_)
@@ -231,6 +237,12 @@ pub(crate) fn target_run(kind: &Kind) -> Option<&str> {
         Kind::UpdateWithStart(_) | Kind::ParentClosed(_) | Kind::ScheduledWatch(_) | Kind::PurgeEntity(_) => CURRENT,
         Kind::Reset(r) => r.request.as_ref().map_or(CURRENT, |r| of(&r.workflow_execution)),
         Kind::Stage(r) => Some(&r.source_run_id),
+        Kind::Import(r) => match r.kind.as_ref()? {
+            import::Kind::Run(run) => Some(&run.run_id),
+            import::Kind::Discard(run_id) | import::Kind::Remove(run_id) => Some(run_id),
+            import::Kind::Schedule(_) => None,
+        },
+        Kind::InspectImport(r) => Some(&r.run_id),
         Kind::PauseWorkflow(r) => Some(&r.run_id),
         Kind::UnpauseWorkflow(r) => Some(&r.run_id),
         Kind::UpdateWorkflowOptions(r) => of(&r.workflow_execution),

@@ -29,6 +29,7 @@ pub mod callback;
 pub mod context;
 mod dispatch;
 pub mod entity;
+mod import;
 pub mod input;
 pub mod nexus;
 mod payload;

@@ -23,6 +23,7 @@ mod advance;
 mod calendar;
 pub(crate) mod cron;
 mod describe;
+mod import;
 mod overlap;
 mod parse;
 mod spec;
@@ -59,6 +60,7 @@ pub use advance::Missed;
 pub use describe::visibility_record;
 pub use describe::{LIST_INFO, WORKFLOW_TYPE};
 pub(crate) use describe::{describe, visibility_record_charged};
+pub(crate) use import::import;
 pub use parse::complete_ranges;
 pub use spec::{ActionTime, Search, Spec};
 pub(crate) use time_skipping::offset as time_offset;
@@ -323,7 +325,9 @@ pub(crate) fn check(entity: &Entity, schedule: &Schedule) -> Result<(), String> 
     if let Some(run) = head.running.iter().find(|run| run.asked && !is_asked(run)) {
         return Err(format!("watched run {} has no outbox message", run.first_run_id));
     }
-    if !head.buffered.is_empty() && head.running.is_empty() && head.starting.is_empty() {
+    // An imported schedule has not advanced yet.
+    let is_due = head.wake.zip(head.processed).is_some_and(|(wake, processed)| nanos(&wake) <= nanos(&processed));
+    if !head.buffered.is_empty() && head.running.is_empty() && head.starting.is_empty() && !is_due {
         return Err("actions are buffered, but no workflow is running or starting".to_string());
     }
     Ok(())

@@ -238,4 +238,10 @@ bugs! {
     NexusTimeoutMeansStarted,
     /// A bootstrapping node takes a seed that does not respond for one that has no cluster.
     SilenceMeansEmpty,
+    /// An import leaves out the signals that wait for a workflow task to close.
+    BufferedSignalDropped,
+    /// A shard accepts a gateway's marks during and after the seal of their namespace.
+    SealIgnored,
+    /// An export copies runs whose workflow tasks are still running, and so leaves their buffered events behind.
+    ExportedUnsettled,
 }

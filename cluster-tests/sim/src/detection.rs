@@ -58,6 +58,8 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["repair"],
         Bug::CallsForgotten | Bug::CallbackTimeoutIgnored => &["callbacks"],
         Bug::ResetPublishedEarly => &["staging"],
+        Bug::BufferedSignalDropped | Bug::SealIgnored => &["migration"],
+        Bug::ExportedUnsettled => &["export"],
         Bug::NexusTimeoutMeansStarted => &["nexus"],
         Bug::WaiterGetsError => &["waiters"],
         Bug::ReadyWhileUnreachable => &["readiness"],

@@ -40,6 +40,7 @@ mod schedules;
 mod script;
 mod splits;
 mod store_files;
+mod temporal;
 mod tenants;
 mod trace;
 mod updates;

@@ -248,6 +248,9 @@ impl SimNode {
         env.tuning = Some(tuning(options));
         env.blobs = Stores::model(blobs.clone());
         env.http = Arc::new(internet.clone());
+        if let Some(temporal) = world.temporal.get() {
+            env.temporal = Arc::clone(temporal);
+        }
         env.api_port = false;
         let config = self.config(options, seeds);
         let this = Arc::clone(self);
@@ -400,6 +403,7 @@ impl SimNode {
         (outbound.callback_timeout_ms, outbound.breaker.timeout_ms) = (2_000, 5_000);
         outbound.callback_expiration_ms = 90_000;
         limits.time_skipping_enabled = true;
+        limits.durable_task_starts = options.durable_starts;
         let mut memory = usual.memory;
         if options.small_caches {
             (memory.backlogs, memory.brokers, memory.deadlines) = (8 << 10, 16 << 10, 2 << 10);

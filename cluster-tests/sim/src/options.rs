@@ -175,6 +175,8 @@ pub struct Options {
     pub small_caches: bool,
     /// Whether a run of a few events counts as large, so that its reset is staged and its request ids are cold.
     pub tiny_runs: bool,
+    /// Whether the start of every workflow task is stored before its worker gets it, as in Temporal.
+    pub durable_starts: bool,
     /// Size of a log segment, in KiB.
     pub segment_kib: u64,
     /// Interval between flushes of the state store.
@@ -238,6 +240,7 @@ impl Options {
             upgrade: false,
             small_caches: seed % 4 == 3,
             tiny_runs: false,
+            durable_starts: false,
             segment_kib: if rng.per_mille(500) { 256 } else { 1024 },
             flush_interval: Duration::from_millis(rng.between(500..=15_000)),
             flush_log_kib: rng.between(16..=256),

@@ -268,6 +268,10 @@ impl Seen {
 }
 
 pub fn activity(id: &str, input: &str) -> Command {
+    activity_within(id, input, 2_000)
+}
+
+pub fn activity_within(id: &str, input: &str, timeout_ms: u64) -> Command {
     let retry = RetryPolicy {
         initial_interval: millis(200),
         backoff_coefficient: 1.5,
@@ -279,7 +283,7 @@ pub fn activity(id: &str, input: &str) -> Command {
         activity_type: Some(ActivityType { name: "sim".into() }),
         task_queue: Some(queue()),
         input: Some(payload(input)),
-        start_to_close_timeout: millis(2_000),
+        start_to_close_timeout: millis(timeout_ms),
         retry_policy: Some(retry),
         ..ScheduleActivityTaskCommandAttributes::default()
     };

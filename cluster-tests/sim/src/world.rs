@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use bristlecone_migrate::temporal::Dialer;
 use bristlecone_objects::ModelBlobs;
 use bristlecone_proto::record::Shard;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -38,6 +39,8 @@ pub struct World {
     pub blobs: ModelBlobs,
     /// The HTTP servers that the nodes call.
     pub internet: Internet,
+    /// The Temporal that the nodes reach, from their next start on.
+    pub temporal: OnceLock<Arc<dyn Dialer>>,
     pub trace: Trace,
     pub counters: Arc<Counters>,
     pub ledger: Ledger,
@@ -70,6 +73,7 @@ impl World {
             network: Model::new(Rng::of(options.seed, "network").next()),
             blobs: ModelBlobs::with_clock(Arc::new(SimClock::new(started_at))),
             internet: Internet::default(),
+            temporal: OnceLock::new(),
             trace: Trace::new(started_at, trace)?,
             ledger: Ledger::default(),
             calls: Calls::default(),

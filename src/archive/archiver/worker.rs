@@ -55,14 +55,19 @@ impl<'a> Worker<'a> {
             }
             match self.due_runs.oldest(&self.namespace_id) {
                 None if self.blocked_until.is_none() && self.due_runs.release(&self.namespace_id) => return,
-                // A restored cluster may yet be discarded, so it does not write to the archive until it is resumed.
-                Some(oldest) if !self.archiver.ctx.metadata.view().is_held() => {
+                Some(oldest) if !self.is_held() => {
                     sleep(self.backoff.unwrap_or_else(|| self.delay(oldest))).await;
                     self.round().await;
                 }
                 _ => self.idle().await,
             }
         }
+    }
+
+    /// A restored cluster or a copied namespace may yet be discarded, so it writes nothing to the archive.
+    fn is_held(&self) -> bool {
+        let view = self.archiver.ctx.metadata.view();
+        view.is_held() || view.namespace_by_id(&self.namespace_id).is_some_and(|entry| entry.is_held())
     }
 
     /// Pauses. If a run is deleted meanwhile, it may be the one that was set aside, so those are tried again.

@@ -245,6 +245,11 @@ impl MetaView {
         self.namespaces.count()
     }
 
+    /// Returns the namespaces whose calls a migration forwards, queues or refuses, or may soon.
+    pub fn moving_namespaces(&self) -> impl Iterator<Item = &Arc<NamespaceEntry>> {
+        self.namespaces.moving.iter().filter_map(|id| self.namespace_by_id(id))
+    }
+
     /// Returns whether a namespace has been deleted or removed since the view `before`.
     pub(super) fn has_deletion_since(&self, before: &Self) -> bool {
         !Arc::ptr_eq(&self.namespaces, &before.namespaces) && self.namespaces.has_deletion_since(&before.namespaces)
@@ -397,9 +402,18 @@ impl NamespaceEntry {
         matches!(self.record.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted)
     }
 
-    /// Returns whether the namespace's timers, outbound calls and retention are stopped: it is soft-deleted, or would
-    /// be again if it were undeleted.
+    /// Returns whether the namespace's timers, outbound calls and retention are stopped.
     pub fn is_frozen(&self) -> bool {
+        self.is_soft_deleted() || self.is_held()
+    }
+
+    /// Returns whether a migration or a restore holds the namespace, so that only imports change it.
+    pub fn is_held(&self) -> bool {
+        self.for_machine.is_held
+    }
+
+    /// Returns whether the namespace is soft-deleted, or would be again if it were undeleted.
+    pub fn is_soft_deleted(&self) -> bool {
         let state = self.record.former.as_ref().map_or(self.record.state(), record::FormerNamespace::state);
         state == NamespaceState::SoftDeleted
     }
@@ -425,6 +439,7 @@ impl NamespaceEntry {
                 visibility: record.visibility_archival_state() == ArchivalState::Enabled,
             },
             rules: record.workflow_rules.values().filter_map(rules::read).collect(),
+            is_held: record.migration_phase().is_held(),
         };
         let metrics = match record.deleted {
             None => prometheus::register_namespace(&record.id, &record.name),

@@ -161,6 +161,12 @@ entity_requests! {
         -> ScheduleMatchingTimes(api::ListScheduleMatchingTimesResponse);
     DeleteSchedule(api::DeleteScheduleRequest);
 
+    // Migrations and restores
+    Import(entity::Import) -> Imported(Box<entity::ImportProgress>);
+    InspectImport(entity::InspectImport) -> Imported(Box<entity::ImportProgress>);
+    AddMark(entity::AddMark) -> IsMarked(bool);
+    ClearMark(entity::ClearMark) -> IsMarked(bool);
+
     // Maintenance
     Quarantine(entity::Quarantine);
     Release(entity::Release);

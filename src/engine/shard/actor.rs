@@ -14,10 +14,11 @@ mod hand_over;
 mod hold;
 mod isolate;
 mod meters;
+mod migration;
 mod purge;
 mod recover;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use bristlecone_base::memory::Charge;
 use bristlecone_machine as machine;
 use bristlecone_machine::input::Lane;
 use bristlecone_proto::Feature;
-use bristlecone_proto::entity::{Wake, input};
+use bristlecone_proto::entity::{Wake, import, input};
 use bristlecone_proto::node::{Offer, VersionFilter};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
@@ -123,6 +124,8 @@ pub struct Actor {
     inherited_starts: SoftStarts,
     /// The previous value of each soft start that the uncommitted batch has changed.
     starts_before_batch: HashMap<EntityKey, Option<machine::SoftStartedTask>>,
+    /// The ids of the runs that imports may have added to the uncommitted batch, with their slots.
+    imported_in_batch: HashSet<(Slot, String)>,
 
     // Mirrors of stored rows, rebuilt in every epoch.
     deadlines: Deadlines,
@@ -188,7 +191,7 @@ impl Actor {
             }
             self.take_messages();
             self.wait_for_more_messages().await;
-            self.deadlines.set_frozen(self.ctx.meta.borrow().frozen_namespaces(), &self.slots);
+            self.follow_frozen_namespaces();
             self.wake_due();
             self.expire();
             self.sweep_if_due();
@@ -273,7 +276,7 @@ impl Actor {
     fn is_short(&mut self, message: &ShardMessage) -> bool {
         let Some(cached) = self.entities.loaded(&EntityKey::of(&message.entity)) else { return true };
         let is_small_input = match &message.body {
-            Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::CreateSchedule(_))) => false,
+            Body::Input { input, .. } if creates_schedule(input.kind.as_ref()) => false,
             Body::Input { respond: ReplyTo::Caller(respond), .. } => respond.charged_bytes() <= SHORT_INPUT_BYTES,
             Body::Input { input, .. } => input.encoded_len() <= SHORT_INPUT_BYTES,
             _ => true,
@@ -583,6 +586,13 @@ impl Actor {
             self.ctx.tasks.spawn(check_for_pollers(Arc::clone(&self.ctx), self.mailbox.clone(), check));
         }
         self.update_waits.expire(&mut self.entities, &mut self.pending, now);
+    }
+}
+
+fn creates_schedule(kind: Option<&input::Kind>) -> bool {
+    match kind {
+        Some(input::Kind::Import(it)) => matches!(it.kind, Some(import::Kind::Schedule(_))),
+        kind => matches!(kind, Some(input::Kind::CreateSchedule(_))),
     }
 }
 

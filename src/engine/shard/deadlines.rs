@@ -128,15 +128,18 @@ impl Deadlines {
         self.retries.insert((due, entity.clone()));
     }
 
-    /// Takes over the frozen namespaces from the metadata. `slots` are those of the shard.
-    pub fn set_frozen(&mut self, frozen: &FrozenNamespaces, slots: &Range<Slot>) {
+    /// Takes over the frozen namespaces from the metadata. `slots` are those of the shard. Returns whether a
+    /// namespace has thawed.
+    pub fn set_frozen(&mut self, frozen: &FrozenNamespaces, slots: &Range<Slot>) -> bool {
         if Arc::ptr_eq(&self.frozen, frozen) {
-            return;
+            return false;
         }
-        if !self.frozen.is_subset(frozen) && !planted!(FrozenDeadlinesLost) {
+        let has_thawed = !self.frozen.is_subset(frozen);
+        if has_thawed && !planted!(FrozenDeadlinesLost) {
             self.thawed = slots.clone();
         }
         self.frozen = Arc::clone(frozen);
+        has_thawed
     }
 
     /// Returns whether a wake of the entity may be dropped, because its row is read again when its namespace thaws.

@@ -3,7 +3,7 @@
 use bristlecone_base::live_charts::RunCounts;
 use bristlecone_machine::Entity;
 use bristlecone_machine::activity::commands;
-use bristlecone_proto::entity::{ActivityTaskToken, EntityId, Reply};
+use bristlecone_proto::entity::{ActivityTaskToken, EntityId, Reply, input};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_storage::state::BatchBuilder;
 
@@ -123,6 +123,10 @@ impl PendingBatch {
 
     /// Adds a step's metrics.
     pub fn record_metrics(&mut self, transition: &Transition<'_>) {
+        // An imported run has not started or closed here.
+        if matches!(transition.input.kind, Some(input::Kind::Import(_))) {
+            return;
+        }
         self.effects.metrics.record(transition);
         self.effects.runs.add(transition.step);
     }

@@ -194,6 +194,7 @@ pub(super) fn token(id: &EntityId, run_id: &str, activity: &record::Activity) ->
         attempt: activity.attempt,
         started_time: activity.started_time,
         version: 0,
+        is_imported: false,
     }
 }
 

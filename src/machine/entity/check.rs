@@ -45,7 +45,8 @@ pub fn check(entity: &Entity) -> Result<(), Violation> {
     if record.current_status != run.head.status || record.request_ids != run.head.request_ids {
         return Err(Violation("entity record does not match its current run".into()));
     }
-    if run.is_running() {
+    // The messages of an unsettled copy are in flight at its source.
+    if run.is_running() && !run.head.is_unsettled {
         outbox::check(entity, run).map_err(Violation)?;
     }
     check_deadline(entity, record)

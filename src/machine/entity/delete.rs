@@ -9,10 +9,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecuti
 use crate::entity::archival;
 use crate::entity::draft::Draft;
 use crate::workflow::terminate;
-use crate::{Step, callback, reply, schedule};
+use crate::{Run, Step, callback, reply, schedule};
 
 /// Deletes a run and all its rows. An open run is terminated first, so that its parent and children are notified.
-/// As in Temporal, the deletion does not wait for archival.
+/// As in Temporal, the deletion does not wait for archival. In a held namespace nobody is notified, because the run may
+/// live on in another cluster.
 pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequest) -> Step {
     // A schedule's visibility record looks like a workflow's, so callers may delete it as one.
     if draft.entity().schedule.is_some() {
@@ -22,6 +23,10 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
+    if draft.ctx().namespace.is_held {
+        draft.purge(&run_id);
+        return draft.finish(reply::done());
+    }
     if draft.run(&run_id).is_running() {
         terminate::by_server(&mut draft, &run_id, "Delete workflow execution");
         // `Draft::finish` skips purged runs, so callers that wait on this run's updates are notified here.
@@ -33,9 +38,13 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
 }
 
 /// Removes a closed run, or makes it due for archival if its namespace archives. Does nothing if the run is open or
-/// unknown.
+/// unknown, or was restored less than a retention period ago.
 pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
-    if draft.get(&purge.run_id).is_none_or(crate::Run::is_running) {
+    let is_kept = |run: &Run| {
+        let (restored, ctx) = (run.head.restored_time, draft.ctx());
+        restored != 0 && ctx.now.0 < restored.saturating_add(ctx.namespace.retention_of(run.head.status()))
+    };
+    if draft.get(&purge.run_id).is_none_or(|run| run.is_running() || is_kept(run)) {
         return draft.unchanged(reply::done());
     }
     let is_checked_first = archival::checks_before_purge(&draft);
@@ -73,5 +82,6 @@ pub(crate) fn purge_entity(mut draft: Draft<'_>) -> Step {
     record.quarantined.clear();
     record.current_run_id.clear();
     record.first_run_id.clear();
+    record.mark = None;
     draft.finish(reply::done())
 }

@@ -19,6 +19,7 @@
 mod buffer;
 mod callbacks;
 mod diff;
+mod imported;
 mod search_types;
 mod size;
 mod speculative;

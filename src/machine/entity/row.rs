@@ -3,6 +3,7 @@
 //! Rows share their contents with the entity, so producing them copies no payloads. This module defines which rows
 //! exist. The shard defines their keys and encodings (`src/engine/shard/rows.rs`).
 
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -22,6 +23,8 @@ use crate::time::UnixNanos;
 pub enum Row {
     /// The entity record.
     Entity(Option<record::Entity>),
+    /// A copy of the entity record's mark, in the table from which marks are listed.
+    Mark(Option<Box<record::Mark>>),
     /// A schedule's definition.
     Schedule(Option<Arc<record::Schedule>>),
     /// A schedule's progress.

@@ -5,7 +5,7 @@
 //! run, whose history and state rows are written as those of any run. But it has no visibility record, task, deadline
 //! or call, it is not the current run, and it is kept apart from [`Entity::runs`](crate::Entity::runs), so no request
 //! can see it. One later step *publishes* it with [`Draft::publish_staged`]. Only that step, and [`Stage::reapply`],
-//! know what the run is for.
+//! know what the run is for. An import (`import.rs`) stages its run in the same way, with inputs of its own.
 //!
 //! An entity stages at most one run. Its record names that run, and says where to continue reading:
 //!
@@ -70,6 +70,19 @@ pub(crate) fn expiry(staging: &record::Staging) -> UnixNanos {
     staging.progress_time.saturating_add(EXPIRY_NANOS)
 }
 
+/// Returns whether another source may replace the staged run at the real time `now`.
+pub(crate) fn is_stalled(staging: &record::Staging, now: UnixNanos) -> bool {
+    now >= staging.progress_time.saturating_add(STALLED_NANOS)
+}
+
+/// Counts the chunk that this step adds to the staged run.
+pub(crate) fn count_chunk(draft: &mut Draft<'_>) {
+    let now = draft.ctx().now.0;
+    let staging = draft.staging_mut();
+    staging.chunks += 1;
+    staging.progress_time = now;
+}
+
 /// Returns the error for a sender whose staged run was discarded or published. It must begin again.
 pub(crate) fn gone() -> Rejection {
     reply::plain(reply::code::ABORTED, "the staged run has changed, or no longer exists")
@@ -82,7 +95,7 @@ fn begin(mut draft: Draft<'_>, input: &Stage) -> Step {
             let reply = progress(&draft);
             return draft.unchanged(reply);
         }
-        Some(staging) if now < staging.progress_time.saturating_add(STALLED_NANOS) => {
+        Some(staging) if !is_stalled(staging, now) => {
             return draft.reject(reply::busy_workflow("another reset of this workflow is in progress"));
         }
         Some(_) | None => draft.discard_staging(),
@@ -114,11 +127,8 @@ fn add_chunk(draft: &mut Draft<'_>, input: &Stage) -> Result<(), Rejection> {
     if let Some(reapply) = &input.reapply {
         reset::reapply_to_staged(draft, run_id, reapply)?;
     }
-    let now = draft.ctx().now.0;
-    let staging = draft.staging_mut();
-    staging.chunks += 1;
-    staging.cursor.clone_from(&input.cursor);
-    staging.progress_time = now;
+    draft.staging_mut().cursor.clone_from(&input.cursor);
+    count_chunk(draft);
     Ok(())
 }
 

@@ -38,7 +38,8 @@ use crate::workflow::start::policy::{self, Decision};
 use crate::workflow::{start as workflow_start, time_skipping};
 use crate::{Step, payload, reply};
 
-const RECENT_ACTIONS: usize = 10;
+/// The number of actions that a schedule remembers.
+pub(super) const RECENT_ACTIONS: usize = 10;
 /// A result or failure is passed to the next run only if it is at least this far below the blob size limit.
 const OVERHEAD_BYTES: usize = 1_024;
 /// How much of the message of a rejected start is kept.

@@ -45,6 +45,27 @@ proptest! {
     }
 }
 
+proptest! {
+    // Each case imports every run many times.
+    #![proptest_config(Config { cases: Config::default().cases / 4, failure_persistence: None, ..Config::default() })]
+
+    #[test]
+    fn copies_equal_their_source_and_terminate_after_a_cutover(
+        ops in ops_with_nexus(60),
+        period in 1..6_usize,
+        has_large_runs in any::<bool>(),
+    ) {
+        let mut world = if has_large_runs { World::with_large_runs() } else { World::default() };
+        let mut copy = world.destination();
+        for (round, ops) in ops.chunks(period).enumerate() {
+            ops.iter().for_each(|op| world.apply(op));
+            world.copy_to(&mut copy, round % 2 == 1);
+        }
+        world.cut_over(copy);
+        world.quiesce();
+    }
+}
+
 /// Regression test: a child is paused before its first workflow task, and its parent closes in the meantime.
 #[test]
 fn paused_child_starts_after_its_parent_closes() {

@@ -34,10 +34,21 @@ pub fn rebuild(run_id: &str, batches: &[Vec<HistoryEvent>], buffered: &[HistoryE
 pub(crate) fn fold_batch(run: &mut Run, batch: &[HistoryEvent], limits: &Limits, deferred: &mut fold::Deferred) {
     let Some(batch_id) = batch.first().map(|first| first.event_id) else { return };
     for event in batch {
-        fold::apply(run, event, batch_id, limits, deferred);
-        run.head.next_event_id = event.event_id + 1;
-        run.head.history_size += i64::try_from(event.encoded_len()).unwrap_or(i64::MAX);
-        external_payloads::count(&mut run.head, event);
+        fold_event(run, event, batch_id, limits, deferred);
     }
+}
+
+/// Like [`fold_batch`], for one event of the batch that begins at `batch_id`.
+pub(crate) fn fold_event(
+    run: &mut Run,
+    event: &HistoryEvent,
+    batch_id: i64,
+    limits: &Limits,
+    deferred: &mut fold::Deferred,
+) {
+    fold::apply(run, event, batch_id, limits, deferred);
+    run.head.next_event_id = event.event_id + 1;
+    run.head.history_size += i64::try_from(event.encoded_len()).unwrap_or(i64::MAX);
+    external_payloads::count(&mut run.head, event);
     run.head.last_batch_id = batch_id;
 }

@@ -20,8 +20,8 @@ mod staged;
 
 pub use reapply::abridge;
 pub(crate) use reapply::update_request;
-pub(crate) use resend::unanswered;
-pub(crate) use staged::reapply_to_staged;
+pub(crate) use resend::{resend, unanswered};
+pub(crate) use staged::{reapply_to_staged, skip_delivered_callbacks};
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -94,7 +94,7 @@ fn execute(draft: &mut Draft<'_>, request: &ResetWorkflowExecutionRequest, input
         None => copy_at_once(draft, request, &base_id, &input.runs)?,
     };
     reschedule_activities(draft, &new_run_id);
-    resend::resend(draft, &new_run_id, input.staged.as_ref().map_or(&[][..], |staged| &staged.events))?;
+    resend(draft, &new_run_id, input.staged.as_ref().map_or(&[][..], |staged| &staged.events))?;
     // The new run may have missed a child's close if the base run was closed, or if no event was reapplied.
     if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);

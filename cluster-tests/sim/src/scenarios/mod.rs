@@ -16,11 +16,13 @@ mod concurrency;
 mod deferred_follower;
 mod deployments;
 mod early_offers;
+mod export;
 mod fifty_nodes;
 mod hand_over;
 mod hold;
 mod isolated_leader;
 mod metadata;
+mod migration;
 mod moves;
 mod nexus;
 mod one_activity;
@@ -177,6 +179,10 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("nexus-one-outcome", Some(Bug::NexusTimeoutMeansStarted)),
     ("staged-reset-under-crashes", Some(Bug::ResetPublishedEarly)),
     ("staged-reset-abandoned", None),
+    ("migration-with-stale-gateway", Some(Bug::BufferedSignalDropped)),
+    ("migration-with-stale-gateway", Some(Bug::SealIgnored)),
+    ("migration-under-crashes", None),
+    ("export-under-crashes", Some(Bug::ExportedUnsettled)),
     ("batch-runner-killed", None),
     ("stuck-runs", Some(Bug::StuckIndexKept)),
     ("standalone-commands-across-transfers", Some(Bug::DedupOff)),
@@ -321,6 +327,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "nexus-one-outcome" => nexus::one_outcome(&TestCluster::new(seed, 1).await?).await,
             "staged-reset-under-crashes" => staged_reset::under_crashes(seed).await,
             "staged-reset-abandoned" => staged_reset::abandoned(seed).await,
+            "migration-with-stale-gateway" => migration::with_stale_gateway(seed).await,
+            "migration-under-crashes" => migration::under_crashes(seed).await,
+            "export-under-crashes" => export::under_crashes(seed).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "stuck-runs" => stuck_runs::counted_across_a_failover(&TestCluster::new(seed, 1).await?).await,
             "standalone-commands-across-transfers" => {
@@ -355,14 +364,17 @@ impl TestCluster {
 
     /// Like [`Self::with_options`], with the options' number of nodes. More than three split shards by themselves.
     async fn with_nodes(options: Options) -> anyhow::Result<Self> {
-        let cluster = Self::unstarted(options)?;
-        for _ in 0..cluster.world.options.nodes {
-            cluster.world.add_node();
+        Self::unstarted(options)?.form().await
+    }
+
+    async fn form(self) -> anyhow::Result<Self> {
+        for _ in 0..self.world.options.nodes {
+            self.world.add_node();
         }
-        until("a formed cluster", async || is_formed(&cluster.world)).await?;
+        until("a formed cluster", async || is_formed(&self.world)).await?;
         // Let leadership move to the preferred nodes.
         sleep(Duration::from_secs(15)).await;
-        Ok(cluster)
+        Ok(self)
     }
 
     fn unstarted(options: Options) -> anyhow::Result<Self> {

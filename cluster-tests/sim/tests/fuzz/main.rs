@@ -15,6 +15,7 @@
 mod batches;
 mod filters;
 mod frames;
+mod imports;
 mod keys;
 mod log;
 mod mutate;

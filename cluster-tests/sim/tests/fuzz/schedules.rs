@@ -24,7 +24,7 @@ use crate::target::{Target, Verdict};
 const NOW: i64 = 1_767_225_600;
 
 #[derive(Debug)]
-struct NoNamespaces;
+pub struct NoNamespaces;
 
 impl NamespaceLookup for NoNamespaces {
     fn id_of(&self, _name: &str) -> Option<String> {

@@ -17,7 +17,7 @@ pub(crate) async fn undelete_namespace(
     let view = admin.meta.view();
     let candidates: Vec<_> = view
         .namespaces()
-        .filter(|entry| entry.record.deleted.is_some() || entry.is_frozen())
+        .filter(|entry| entry.record.deleted.is_some() || entry.is_soft_deleted())
         .map(|entry| &entry.record)
         .filter(|record| record.name == name || record.former.as_ref().is_some_and(|former| former.name == name))
         .collect();

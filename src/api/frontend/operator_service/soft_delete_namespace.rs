@@ -15,7 +15,7 @@ pub async fn handle(
     let namespace = frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?;
     let namespace = namespaces::in_state(namespace, &[NamespaceState::Registered, NamespaceState::SoftDeleted])?;
     frontend.meta().require(Feature::Api164, "soft deletion")?;
-    if !namespace.is_frozen() {
+    if !namespace.is_soft_deleted() {
         namespaces::check_deletable(&namespace.record.name, &frontend.settings())?;
         let mut record = namespace.record.clone();
         record.set_state(NamespaceState::SoftDeleted);

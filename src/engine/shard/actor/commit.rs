@@ -33,6 +33,8 @@ impl Actor {
     /// Commits the pending batch and performs its effects. While the commit is in flight, the actor keeps loading
     /// entities and delivering soft starts, but decides nothing that writes.
     pub(super) async fn commit(&mut self) -> Result<(), EpochEndReason> {
+        // No import is decided before the batch is applied.
+        self.imported_in_batch.clear();
         if self.pending.is_empty() {
             return Ok(());
         }

@@ -89,6 +89,7 @@ impl Actor {
             return self.fence(&key, message);
         }
         let Some(message) = self.pass_hold(&key, message) else { return };
+        let Some(message) = self.pass_migration(&key, message) else { return };
         self.passed_barrier |= planted!(StaleShardFinal);
         if !self.passed_barrier && !self.namespace_accepts(&message) {
             return self.await_barrier(&key, message);
@@ -198,6 +199,9 @@ impl Actor {
                 return self.input_failed(key, message, error);
             }
         };
+        if matches!(input.kind, Some(input::Kind::Import(_))) {
+            self.forget_before_import(key);
+        }
         self.settle_queries(key, &entity, &mut input, &reply, &outcome);
         if let Some(input::Kind::OutboxReply(answer)) = &input.kind {
             self.outbox.resend(key, answer.sequence);
@@ -346,7 +350,8 @@ impl Actor {
             StepMode::Batch => self.pending.record_metrics(&transition),
             StepMode::SoftStartOnly => BatchMetrics::publish_step(&transition),
         }
-        if let Some(next) = step.next.as_ref().filter(|_| settings.protocol.cancel_commands && !self.is_held) {
+        let sends_commands = settings.protocol.cancel_commands && !self.is_held && !namespace.is_held();
+        if let Some(next) = step.next.as_ref().filter(|_| sends_commands) {
             self.pending.cancel_activities(&cached.entity, next);
         }
         for (key, task) in step.offers {
@@ -354,8 +359,8 @@ impl Actor {
         }
         let writes = !step.rows.is_empty();
         let mut rows = step.rows;
-        if matches!(input.kind, Some(input::Kind::Stage(_))) {
-            // Nobody reads or waits for the events of a staged run.
+        if matches!(input.kind, Some(input::Kind::Stage(_) | input::Kind::Import(_))) {
+            // Nobody reads or waits for the events of a staged or imported run.
             rows.retain(|row| !matches!(row, Row::History { .. }));
             written.clear();
         }
@@ -533,5 +538,5 @@ fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
 /// deletion but not yet of the rename. A soft-deleted namespace keeps its name, but accepts nothing under it.
 fn is_renamed(namespace: &NamespaceEntry, id: &EntityId) -> bool {
     !id.namespace.is_empty()
-        && (id.namespace != namespace.record.name || namespace.awaits_rename() || namespace.is_frozen())
+        && (id.namespace != namespace.record.name || namespace.awaits_rename() || namespace.is_soft_deleted())
 }

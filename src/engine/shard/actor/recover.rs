@@ -91,6 +91,7 @@ impl Actor {
             proposer: Proposer::new(group, epoch),
             inherited_starts: Default::default(),
             starts_before_batch: Default::default(),
+            imported_in_batch: Default::default(),
             deadlines,
             wakes: WakeThrottle::after_failover(),
             backlog,

@@ -45,6 +45,8 @@ impl Draft<'_> {
         self.drop_empty_record();
         if self.entity.record != self.before.record {
             rows.push(Row::Entity(self.entity.record.clone()));
+            let [before, mark] = [&self.before.record, &self.entity.record].map(|it| it.as_ref()?.mark.as_ref());
+            rows.extend((before != mark).then(|| Row::Mark(mark.cloned())));
         }
         if self.drops_run_counts {
             rows.push(Row::DropRunCounts);
@@ -65,7 +67,9 @@ impl Draft<'_> {
         if !run.is_running() {
             record.last_task_id = run.last_task_id();
         }
-        if !self.before.runs.contains_key(&run.id) {
+        if run.head.import_id != 0 {
+            record.current_start_time = Some(crate::time::timestamp(run.real_time(run.start_time).0));
+        } else if !self.before.runs.contains_key(&run.id) {
             record.current_start_time = Some(crate::time::timestamp(self.ctx.now.0));
         }
         if record.request_ids != run.head.request_ids {
@@ -308,11 +312,12 @@ impl Draft<'_> {
         }
     }
 
-    /// Deletes the entity record if there is no run, schedule, quarantine, message, receipt or due callback.
+    /// Deletes the entity record if there is no run, schedule, quarantine, mark, message, receipt or due callback.
     fn drop_empty_record(&mut self) {
         let entity = &mut self.entity;
         let empty = |record: &record::Entity| {
-            record.current_run_id.is_empty() && record.staging.is_none() && record.quarantined.is_empty()
+            let is_in_use = record.staging.is_some() || record.mark.is_some();
+            record.current_run_id.is_empty() && record.quarantined.is_empty() && !is_in_use
         };
         if entity.schedule.is_none()
             && entity.sends.is_empty()

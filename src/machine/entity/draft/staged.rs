@@ -30,19 +30,28 @@ impl Draft<'_> {
     /// `INVALID_ARGUMENT` if that event starts no run of this workflow, and `DATA_LOSS` if the run's rows are missing.
     pub fn open_staged(&mut self, first_event: Option<&HistoryEvent>) -> Result<(), Rejection> {
         let (run_id, chunks) = (self.staging_mut().run_id.clone(), self.staging_mut().chunks);
-        let run = if chunks == 0 {
-            let run = first_event.and_then(|event| fold::start::run(&run_id, event, self.ctx.limits));
-            let run = run.filter(|run| run.started.workflow_id == self.entity.id.encoded_id);
-            let mut run = run.ok_or_else(|| reply::invalid_argument("the history does not start this workflow"))?;
-            run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
-            run.head.is_staged = true;
-            Arc::new(run)
-        } else {
-            let run = self.entity.staged.take().filter(|run| run.id == run_id);
-            run.ok_or_else(|| reply::plain(reply::code::DATA_LOSS, "the staged run cannot be loaded"))?
-        };
+        if chunks == 0 {
+            return self.open_hidden(&run_id, first_event);
+        }
+        let run = self.entity.staged.take().filter(|run| run.id == run_id);
+        let run = run.ok_or_else(|| reply::plain(reply::code::DATA_LOSS, "the staged run cannot be loaded"))?;
         self.entity.runs.insert(run_id.clone(), run);
         self.begin_quietly(&run_id);
+        Ok(())
+    }
+
+    /// Creates a run that has no events yet. The step must stage or publish it.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if `first_event` starts no run of this workflow.
+    pub fn open_hidden(&mut self, run_id: &str, first_event: Option<&HistoryEvent>) -> Result<(), Rejection> {
+        let run = first_event.and_then(|event| fold::start::run(run_id, event, self.ctx.limits));
+        let run = run.filter(|run| run.started.workflow_id == self.entity.id.encoded_id);
+        let mut run = run.ok_or_else(|| reply::invalid_argument("the history does not start this workflow"))?;
+        run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
+        run.head.is_staged = true;
+        self.entity.runs.insert(run_id.into(), Arc::new(run));
+        self.begin_quietly(run_id);
         Ok(())
     }
 

@@ -59,6 +59,9 @@
 //! - `callback=URL,URL` adds callbacks to a start or an update, and `handler=QUEUE` adds one for a worker.
 //! - `callback-attempted 0 run=r1 [attempt=1] [error=down] [retry]`: reports the outcome of an attempt.
 //!
+//! # Imports
+//! See `imports.rs`.
+//!
 //! # Outbox
 //! - `deliver`: delivers messages and their replies until all outboxes are empty.
 //! - `deliver-only wf [to=child]`: delivers an entity's oldest message, but not the reply.
@@ -67,6 +70,7 @@
 
 mod callbacks;
 mod clients;
+mod imports;
 mod nexus;
 mod rules;
 mod schedules;
@@ -107,6 +111,7 @@ pub struct Commands {
     tasks: BTreeMap<String, WorkflowTaskToken>,
     activities: BTreeMap<String, ActivityStarted>,
     requests: u32,
+    imports: imports::Imports,
     /// The sender, target and reply of the last message delivered by `deliver-only`.
     delivered: Option<(String, String, OutboxReply)>,
 }
@@ -160,6 +165,8 @@ impl Commands {
                 let events = store.batches(&self.names.id(line.arg())).into_iter().flatten();
                 format!("{:?}\n", events.map(|event| event.task_id).collect::<Vec<_>>())
             }
+            "switch-cluster" => self.switch_cluster(line),
+            "read-mark" => self.read_mark(line),
             "clock" => self.clock(line),
             "deliver" => self.deliver(),
             "deliver-only" => self.deliver_only(line),
@@ -196,7 +203,7 @@ impl Commands {
         let line = &step.command;
         let other =
             self.standalone_input(line).or_else(|| self.nexus_input(line)).or_else(|| self.schedule_input(line));
-        if let Some(kind) = other.or_else(|| self.client_input(line)) {
+        if let Some(kind) = other.or_else(|| self.import_input(line)).or_else(|| self.client_input(line)) {
             return Some(kind);
         }
         Some(match line.name() {

@@ -126,6 +126,8 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         last_reset_time: None,
         scheduled_by: None,
         routing: None,
+        import_id: 0,
+        restored_time: 0,
         ..(*run.head).clone()
     };
     if let Some(versioning) = &mut head.versioning {
@@ -140,6 +142,7 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         original_scheduled_time: None,
         queue: None,
         schedule_to_start_timeout: None,
+        is_imported: false,
         ..task
     });
     head

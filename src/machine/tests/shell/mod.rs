@@ -12,6 +12,7 @@
 #![allow(clippy::indexing_slicing, reason = "a panic fails the test")]
 
 pub mod compare;
+mod copies;
 pub mod lookup;
 pub mod print;
 mod staging;
@@ -292,8 +293,9 @@ impl EntitySlot {
             self.store.run_rows(run_id).into_iter().for_each(|row| loader.row(row));
         }
         compare::assert_stored(&self.entity, &loader.finish());
-        // A standalone activity's history records only its start, so it cannot be replayed.
-        for run in self.entity.runs.values().filter(|run| run.head.standalone.is_none()) {
+        // A standalone activity's history records only its start, so it cannot be replayed. A copy that is being
+        // continued may have applied buffered events that it does not have yet.
+        for run in self.entity.runs.values().filter(|run| run.head.standalone.is_none() && !run.head.is_unsettled) {
             compare::assert_replayed(run, &self.store.batches(&run.id), limits);
         }
         self.store.assert_derived(&self.entity);

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use bristlecone_machine::entity::row::TaskKind;
 use bristlecone_machine::{Row, UpdateEvent, UpdateStateChange};
-use bristlecone_proto::entity::{Reply, reply};
+use bristlecone_proto::entity::{ImportProgress, Reply, reply};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
@@ -106,6 +106,9 @@ fn reply_text(reply: &Reply) -> String {
         Some(reply::Kind::ChildOutcome(child)) if child.next_run_id.is_empty() => {
             format!("ChildOutcome in event {} of {}", child.close_event_id, child.run_id)
         }
+        // The mark shows up as a row.
+        Some(reply::Kind::Imported(progress)) => compact(&ImportProgress { mark: None, ..(**progress).clone() }),
+        Some(reply::Kind::IsMarked(is_marked)) => format!("marked {is_marked}"),
         Some(reply::Kind::Rejected(rejection)) => {
             let detail = rejection.detail.as_ref().map(|d| d.type_url.rsplit('.').next().unwrap_or("").to_string());
             let detail = detail.map(|detail| format!(" [{detail}]")).unwrap_or_default();
@@ -156,6 +159,11 @@ fn row_lines(row: &Row) -> Vec<String> {
             None => vec![format!("{run_id} buffered {arrival} -")],
         },
         Row::Entity(record) => vec![format!("{}entity", sign(record.is_some()))],
+        Row::Mark(Some(mark)) => {
+            let runs: Vec<_> = mark.runs.keys().collect();
+            vec![format!("+mark {} with runs {runs:?}", sequence_text(mark.counter))]
+        }
+        Row::Mark(None) => vec!["-mark".into()],
         Row::Head { .. } | Row::Fields { .. } => Vec::new(),
         Row::Schedule(row) => vec![format!("{}schedule", sign(row.is_some()))],
         Row::ScheduleHead(row) => match row {

@@ -9,6 +9,7 @@ pub mod commands;
 mod histories;
 mod invalid_inputs;
 mod invariants;
+mod migration;
 mod nexus;
 pub mod ops;
 mod updates;
@@ -429,6 +430,7 @@ impl World {
             attempt: if by_id { 0 } else { token.attempt },
             by_id,
             started_time: token.started_time.filter(|_| !by_id),
+            is_imported: false,
         };
         let resolve_activity = self.resolve_activity(&token.workflow_id, &reference);
         let pending = resolve_activity

@@ -29,7 +29,10 @@ pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventA
 
 /// Removes a timer that has fired or was canceled.
 pub fn timer_closed(run: &mut Run, started_event_id: i64) {
-    if let Some(timer) = run.timers.remove(&started_event_id) {
+    // As with activities, the id may have been reused while this event was buffered.
+    if let Some(timer) = run.timers.remove(&started_event_id)
+        && run.timer_ids.get(&timer.timer_id) == Some(&started_event_id)
+    {
         run.timer_ids.remove(&timer.timer_id);
     }
 }

@@ -20,7 +20,7 @@ pub(crate) fn unanswered(run: &Run) -> BTreeSet<i64> {
 
 /// Resends each pending request from the new run. A `StartChild` that is still in flight is not resent, because its
 /// reply is redirected to the new run. `staged` has the initiated events that earlier steps wrote, by ascending id.
-pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str, staged: &[HistoryEvent]) -> Result<(), Rejection> {
+pub(crate) fn resend(draft: &mut Draft<'_>, run_id: &str, staged: &[HistoryEvent]) -> Result<(), Rejection> {
     let (run, in_flight) = (draft.run(run_id), child::starts_of_reset_runs(draft));
     let mut pending = unanswered(run);
     pending.retain(|id| !run.children.contains(id) || !in_flight.contains(id));

@@ -82,8 +82,8 @@ fn position(staging: &record::Staging) -> (bool, i64) {
     (staging.cursor.as_ref().is_none_or(|at| at.run_id == staging.source_run_id), staging.reapplied)
 }
 
-/// Finishes the callbacks of completed updates. The base run has made them due.
-fn skip_delivered_callbacks(run: &mut Run) {
+/// Finishes the callbacks of completed updates. The run that the events come from has made them due.
+pub(crate) fn skip_delivered_callbacks(run: &mut Run) {
     let is_completed = |update_id: &str| run.update(update_id).is_some_and(|update| update.completed_event_id != 0);
     let delivered = run.callbacks.iter().filter(|(_, callback)| is_completed(&callback.update_id));
     for number in delivered.map(|(number, _)| *number).collect::<Vec<i64>>() {

@@ -49,6 +49,7 @@ fn build(
         stamp: run.head.workflow_task_stamp,
         version: 0,
         routed: None,
+        imported_started_event_id: 0,
     };
     WorkflowTaskStarted {
         token: Some(token),

@@ -51,6 +51,13 @@ pub(crate) fn matches_speculative(run: &Run, token: &WorkflowTaskToken) -> bool 
 
 fn matches_durable_start(run: &Run, token: &WorkflowTaskToken) -> bool {
     let Some(task) = run.head.workflow_task.as_ref().filter(|task| task.started_event_id != 0) else { return false };
+    if token.imported_started_event_id != 0 {
+        // Only retries share their event ids. A task that has events is attempt 1 here, whatever it was at the source.
+        return task.is_imported
+            && (task.scheduled_event_id, task.started_event_id)
+                == (token.scheduled_event_id, token.imported_started_event_id)
+            && (task.attempt == 1 || task.attempt == token.attempt);
+    }
     task.scheduled_event_id == token.scheduled_event_id
         && task.attempt == token.attempt
         && token.started_event.is_some()

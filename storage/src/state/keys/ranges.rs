@@ -120,6 +120,11 @@ pub fn permits(slot: Slot) -> KeyRange {
     table(slot, 0x28)
 }
 
+/// Returns the range of a namespace's marks in a slot.
+pub fn marks(slot: Slot, namespace_id: &str) -> KeyRange {
+    Prefix::new(slot, 0x29).with(&Id::new(namespace_id)).range()
+}
+
 /// Returns the range of the owners of concurrency limits, given the first slot of a shard.
 pub fn limit_owners(slot: Slot) -> KeyRange {
     table(slot, 0x42)

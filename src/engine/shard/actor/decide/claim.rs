@@ -22,8 +22,12 @@ impl Actor {
         if claim.task.query_id != 0 {
             return self.claim_query(key, claim);
         }
-        if self.is_held {
-            // An earlier epoch made the offer. This one offers the task again when the hold ends.
+        let is_namespace_held = self.is_namespace_held(&entity);
+        if is_namespace_held && !self.passed_barrier {
+            return self.claim_after_barrier(key, entity, claim, input);
+        }
+        if self.is_held || is_namespace_held {
+            // The task is offered again when the hold ends.
             return self.defer_claim(key, claim, Outcome::Stale, None);
         }
         if self.is_from_failed_batch(key, &claim) {
@@ -35,10 +39,7 @@ impl Actor {
         }
         let reply = match self.step(key, &entity, &input, 0) {
             Ok((reply, _)) => reply,
-            Err(CallError::StaleMetadata) => {
-                let body = Body::Input { input: Box::new(input), respond: ReplyTo::Claim(Box::new(claim)) };
-                return self.await_barrier(key, ShardMessage { entity, body, deadline: None });
-            }
+            Err(CallError::StaleMetadata) => return self.claim_after_barrier(key, entity, claim, input),
             Err(_) => return self.defer_claim(key, claim, Outcome::Retry, None),
         };
         self.redeem_ticket(&claim, &input);
@@ -66,6 +67,11 @@ impl Actor {
             }
         };
         self.defer_claim(key, claim, outcome, delivery);
+    }
+
+    fn claim_after_barrier(&mut self, key: &EntityKey, entity: EntityId, claim: Claim, input: Input) {
+        let body = Body::Input { input: Box::new(input), respond: ReplyTo::Claim(Box::new(claim)) };
+        self.await_barrier(key, ShardMessage { entity, body, deadline: None });
     }
 
     /// Takes a started workflow task off its queue, and builds its delivery without the events.

@@ -48,7 +48,8 @@ impl Actor {
     fn try_soft_start(&mut self, entity: &EntityId, claim: &Claim, input: &Input) -> Option<Delivery> {
         let is_workflow_task =
             claim.task.query_id == 0 && matches!(input.kind, Some(input::Kind::StartWorkflowTask(_)));
-        if !is_workflow_task || self.is_held || self.is_splitting || *self.stop.borrow() || !self.proposer.has_lease() {
+        let is_held = self.is_held || self.is_namespace_held(entity);
+        if !is_workflow_task || is_held || self.is_splitting || *self.stop.borrow() || !self.proposer.has_lease() {
             return None;
         }
         let key = EntityKey::of(entity);

@@ -74,7 +74,7 @@ impl Commands {
             versioning_behavior: versions::behavior(line).into(),
             ..RespondWorkflowTaskCompletedRequest::default()
         };
-        let token = self.tasks.get(line.arg()).cloned();
+        let token = self.task_token(line);
         Kind::CompleteWorkflowTask(CompleteWorkflowTask { token, request: Some(request.into()) })
     }
 
@@ -91,7 +91,7 @@ impl Commands {
             identity: "worker".into(),
             ..RespondWorkflowTaskFailedRequest::default()
         };
-        let token = self.tasks.get(line.arg()).cloned();
+        let token = self.task_token(line);
         Kind::FailWorkflowTask(FailWorkflowTask { token, request: Some(request.into()) })
     }
 
@@ -285,7 +285,8 @@ impl Commands {
             activity_id: token.activity_id,
             attempt: token.attempt,
             by_id: false,
-            started_time: token.started_time,
+            started_time: token.started_time.filter(|_| !line.has("unsigned")),
+            is_imported: line.has("unsigned"),
         })
     }
 

@@ -1,0 +1,257 @@
+//! Sends imports and marks to their entities (`src/machine/import.rs`).
+//!
+//! # Contract
+//! A run of any size is sent in chunks, of which one is in memory at a time. An interrupted copy keeps what it has
+//! sent, and [`Router::inspect_import`] tells the next copier where to continue. A failed restore leaves nothing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::entity::import::Kind;
+use bristlecone_proto::entity::{
+    AddMark, ClearMark, EntityId, Import, ImportProgress, ImportRun, ImportSchedule, InspectImport, RunState,
+};
+use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_storage::planted;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::{Result, Router};
+
+/// A chunk is full at either size. A larger batch is a chunk of its own.
+const CHUNK_BYTES: usize = 512 << 10;
+const CHUNK_EVENTS: usize = 2_048;
+/// How long one input is retried. This outlasts a failover, and the stalled staging of another sender.
+const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// What an import is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ImportMode {
+    /// Brings back something that is gone, and never overwrites anything.
+    Restore,
+    /// Updates the copy of what a migration's source owns.
+    Copy {
+        /// The counter of the entity's mark from before the source was read, or 0 if it was not read.
+        mark: u64,
+    },
+}
+
+/// An import of one run, which takes its history batch by batch.
+#[derive(Debug)]
+pub struct RunImport {
+    router: Router,
+    entity: EntityId,
+    /// The fields that all of its inputs share.
+    import: Import,
+    run_id: String,
+    chunk: Vec<History>,
+    chunk_bytes: usize,
+    chunk_events: usize,
+    last_event_id: Option<i64>,
+    has_sent: bool,
+    /// The events of earlier chunks whose requests a restore may have to send again, by id.
+    unanswered: BTreeMap<i64, HistoryEvent>,
+}
+
+impl Router {
+    /// Marks an entity for copying. Returns `true` once the mark is committed, and `false` if the namespace accepts no
+    /// such mark in its current phase.
+    ///
+    /// # Errors
+    /// As [`Router::call`]. The mark may then exist or not.
+    pub async fn add_mark(&self, entity: &EntityId, mark: AddMark, deadline: Instant) -> Result<bool> {
+        self.call(entity, mark, deadline).await
+    }
+
+    /// Reports that an entity has been copied as of its mark's `counter`. Returns whether a mark remains, because the
+    /// entity was marked again or its copy is unsettled.
+    ///
+    /// # Errors
+    /// As [`Router::call`].
+    pub async fn clear_mark(&self, entity: &EntityId, counter: u64, deadline: Instant) -> Result<bool> {
+        self.call(entity, ClearMark { counter }, deadline).await
+    }
+
+    /// Returns what an entity has of a run, or of its current run if `run_id` is empty.
+    ///
+    /// # Errors
+    /// As [`Router::call`].
+    pub async fn inspect_import(&self, entity: &EntityId, run_id: &str, deadline: Instant) -> Result<ImportProgress> {
+        Ok(*self.call(entity, InspectImport { run_id: run_id.into() }, deadline).await?)
+    }
+
+    /// Imports a run whose events are in memory.
+    ///
+    /// # Errors
+    /// As [`RunImport::finish`].
+    pub async fn import_run(&self, entity: &EntityId, mode: ImportMode, run: ImportRun) -> Result<ImportProgress> {
+        let mut import = self.begin_import(entity, &run.run_id, mode);
+        for batch in run.batches {
+            import.push(batch).await?;
+        }
+        import.finish(run.state.unwrap_or_default()).await
+    }
+
+    /// Begins to import a run. A copy needs only the events that [`Router::inspect_import`] reports as missing.
+    pub fn begin_import(&self, entity: &EntityId, run_id: &str, mode: ImportMode) -> RunImport {
+        RunImport {
+            router: self.clone(),
+            entity: entity.clone(),
+            import: self.new_import(mode),
+            run_id: run_id.into(),
+            chunk: Vec::new(),
+            chunk_bytes: 0,
+            chunk_events: 0,
+            last_event_id: None,
+            has_sent: false,
+            unanswered: BTreeMap::new(),
+        }
+    }
+
+    /// Imports a schedule.
+    ///
+    /// # Errors
+    /// As [`RunImport::finish`].
+    pub async fn import_schedule(&self, entity: &EntityId, mode: ImportMode, schedule: ImportSchedule) -> Result<()> {
+        self.send_import(entity, &self.new_import(mode), Kind::Schedule(schedule.into())).await.map(drop)
+    }
+
+    /// Deletes the copy of a run, or of the entity's schedule, if there is one. Nobody is notified. `mark` is as in
+    /// [`ImportMode::Copy`].
+    ///
+    /// # Errors
+    /// As [`RunImport::finish`].
+    pub async fn remove_copy(&self, entity: &EntityId, run_id: &str, mark: u64) -> Result<()> {
+        let import = self.new_import(ImportMode::Copy { mark });
+        self.send_import(entity, &import, Kind::Remove(run_id.into())).await.map(drop)
+    }
+
+    fn new_import(&self, mode: ImportMode) -> Import {
+        match mode {
+            ImportMode::Restore => Import { id: self.unique_number(), is_copy: false, mark: 0, kind: None },
+            // Copies need not be told apart.
+            ImportMode::Copy { mark } => Import { id: 1, is_copy: true, mark, kind: None },
+        }
+    }
+
+    async fn send_import(&self, entity: &EntityId, shared: &Import, kind: Kind) -> Result<ImportProgress> {
+        let (import, deadline) = (Import { kind: Some(kind), ..shared.clone() }, Instant::now() + INPUT_TIMEOUT);
+        loop {
+            match self.call(entity, import.clone(), deadline).await {
+                Err(rejection)
+                    if matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED)
+                        && Instant::now() + RETRY_PAUSE < deadline =>
+                {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                outcome => return outcome.map(|progress| *progress),
+            }
+        }
+    }
+}
+
+impl RunImport {
+    /// Adds the next batch of events, and sends the earlier ones if they fill a chunk.
+    ///
+    /// # Errors
+    /// As [`RunImport::finish`]. The import has then ended.
+    pub async fn push(&mut self, batch: History) -> Result<()> {
+        let (Some(first), Some(last)) = (batch.events.first(), batch.events.last()) else { return Ok(()) };
+        // The entity would take an event that goes back for a repeated one.
+        if let Some(previous) = self.last_event_id.replace(last.event_id)
+            && previous.checked_add(1) != Some(first.event_id)
+        {
+            self.discard().await;
+            let id = first.event_id;
+            return Err(reply::invalid_argument(format!("the history has event {id} after event {previous}")));
+        }
+        let (bytes, events) = (batch.encoded_len(), batch.events.len());
+        if !self.chunk.is_empty()
+            && (self.chunk_bytes + bytes > CHUNK_BYTES || self.chunk_events + events > CHUNK_EVENTS)
+        {
+            self.send(None).await?;
+        }
+        self.chunk.push(batch);
+        self.chunk_bytes += bytes;
+        self.chunk_events += events;
+        Ok(())
+    }
+
+    /// Sends the remaining events with the run's state, which makes the run visible.
+    ///
+    /// # Errors
+    /// - `INVALID_ARGUMENT`: the history or the state is invalid.
+    /// - `ALREADY_EXISTS`: a restore would overwrite a run or a schedule, or open a second run.
+    /// - `FAILED_PRECONDITION`: the namespace's phase or one of its limits does not allow the import.
+    /// - `ABORTED`: the copy is outdated or out of order, so the source must be read again.
+    /// - Those of [`Router::call`], after 30 seconds of retries.
+    pub async fn finish(mut self, mut state: RunState) -> Result<ImportProgress> {
+        if planted!(BufferedSignalDropped) {
+            state.buffered_events.retain(|event| event.event_type() != EventType::WorkflowExecutionSignaled);
+        }
+        self.send(Some(state)).await
+    }
+
+    /// Gives the import up, and deletes what it has staged.
+    pub async fn abandon(self) {
+        self.discard().await;
+    }
+
+    async fn send(&mut self, state: Option<RunState>) -> Result<ImportProgress> {
+        let batches = std::mem::take(&mut self.chunk);
+        (self.chunk_bytes, self.chunk_events) = (0, 0);
+        let pending_events = match state {
+            Some(_) => std::mem::take(&mut self.unanswered).into_values().collect(),
+            None => Vec::new(),
+        };
+        if state.is_none() && !self.import.is_copy {
+            let requests = batches.iter().flat_map(|batch| &batch.events).filter(|event| sends_request(event));
+            self.unanswered.extend(requests.map(|event| (event.event_id, event.clone())));
+        }
+        self.has_sent |= state.is_none();
+        let part = ImportRun { run_id: self.run_id.clone(), batches, state, pending_events };
+        let outcome = self.router.send_import(&self.entity, &self.import, Kind::Run(part.into())).await;
+        match &outcome {
+            Ok(progress) => self.unanswered.retain(|id, _| progress.pending_event_ids.binary_search(id).is_ok()),
+            Err(rejection) if self.import.is_copy && rejection.code != code::INVALID_ARGUMENT => {}
+            Err(_) => self.discard().await,
+        }
+        outcome
+    }
+
+    async fn discard(&self) {
+        if self.has_sent {
+            let discard = Import { mark: 0, kind: Some(Kind::Discard(self.run_id.clone())), ..self.import.clone() };
+            // If this fails too, the staged run expires.
+            drop(self.router.call(&self.entity, discard, Instant::now() + INPUT_TIMEOUT).await);
+        }
+    }
+}
+
+/// Divides a history whose batches are unknown, so that it can be reset to any of its workflow tasks.
+pub fn into_batches(events: Vec<HistoryEvent>) -> Vec<History> {
+    let (mut batches, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for event in events {
+        bytes += event.encoded_len();
+        let is_task = matches!(event.event_type(), EventType::WorkflowTaskScheduled | EventType::WorkflowTaskStarted);
+        batch.push(event);
+        if is_task || bytes > CHUNK_BYTES {
+            batches.push(History { events: std::mem::take(&mut batch) });
+            bytes = 0;
+        }
+    }
+    batches.extend((!batch.is_empty()).then_some(History { events: batch }));
+    batches
+}
+
+fn sends_request(event: &HistoryEvent) -> bool {
+    matches!(
+        event.event_type(),
+        EventType::StartChildWorkflowExecutionInitiated
+            | EventType::SignalExternalWorkflowExecutionInitiated
+            | EventType::RequestCancelExternalWorkflowExecutionInitiated
+    )
+}

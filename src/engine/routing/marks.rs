@@ -1,0 +1,131 @@
+//! Lists the marks of a namespace on all shards.
+
+use std::ops::{ControlFlow, Range};
+
+use bristlecone_proto::entity::SlotRange;
+use bristlecone_proto::node::{ListMarks, MarkPage, mark_page, request, response};
+use bristlecone_proto::record::Mark;
+use bristlecone_storage::state::keys::{self, Id, Key, Slot, slot_of};
+use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
+use prost::Message;
+use tokio::time::Instant;
+
+use super::errors::unexpected_response;
+use super::fan_out::{divide, fan_out, owned_slots};
+use super::{NamespaceData, Result};
+use crate::metadata::slots;
+
+/// A shard lists no further marks once those of its page have this size.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+impl NamespaceData {
+    /// Returns up to `limit` marks that follow the one of the entity `after`, or the first ones if that is empty. They
+    /// are in the order of their slots, and then of their ids. The page's `count` is the number of all that follow, or
+    /// at least `count_max` if there are more.
+    ///
+    /// Each shard reports every mark that was committed before this call and has not been cleared. A page may be
+    /// shorter than `limit` without being the last, which is empty.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if a shard has no leader or cannot read its store, or `DEADLINE_EXCEEDED`.
+    pub async fn marks(
+        &self,
+        namespace_id: &str,
+        after: &str,
+        limit: u32,
+        count_max: u64,
+        deadline: Instant,
+    ) -> Result<MarkPage> {
+        let first = if after.is_empty() { 0 } else { slot_of(namespace_id, after) };
+        let list = ListMarks {
+            namespace_id: namespace_id.into(),
+            after: after.into(),
+            limit,
+            count_max,
+            ..Default::default()
+        };
+        let mut pages = Vec::new();
+        let take = |page: MarkPage| -> Result<()> {
+            pages.push(page);
+            Ok(())
+        };
+        let parts = divide(&self.router.meta(), first..keys::SLOTS);
+        fan_out(parts, usize::MAX, |asked| self.marks_of_shard(asked, &list, deadline), take).await?;
+        pages.sort_by_key(|page| page.slots.map(|slots| slots.first_slot));
+        let mut all = MarkPage::default();
+        for page in pages {
+            // After a shard that has listed only some of its marks, the next page must continue with the others.
+            if all.items.len() as u64 == all.count {
+                all.items.extend(page.items);
+            }
+            all.count += page.count;
+        }
+        all.items.truncate(limit as usize);
+        Ok(all)
+    }
+
+    async fn marks_of_shard(
+        &self,
+        asked: Range<Slot>,
+        list: &ListMarks,
+        deadline: Instant,
+    ) -> Result<(Option<SlotRange>, MarkPage)> {
+        let group_id = self.router.owner_of(asked.start)?;
+        let list = ListMarks { group_id, slots: Some(slots::to_message(&asked)), ..list.clone() };
+        let serve = |list| self.serve_marks(list);
+        match self.router.ask_leader(group_id, list, request::Kind::ListMarks, serve, deadline).await? {
+            response::Kind::MarkPage(page) => Ok((page.slots, page)),
+            _ => Err(unexpected_response(group_id)),
+        }
+    }
+
+    /// Reads the marks of a shard that this node leads.
+    pub async fn serve_marks(&self, list: ListMarks) -> response::Kind {
+        let asked = list.slots.map(slots::of_message);
+        let first = asked.as_ref().map(|asked| asked.start);
+        let group_id = match self.router.confirm_leader(list.group_id, first).await {
+            Ok(shard) => shard.group.id(),
+            Err(redirect) => return redirect,
+        };
+        let scanned = self.store.read(move |store| {
+            let view = store.view();
+            let owned = owned_slots(&*view, group_id, asked);
+            owned.and_then(|owned| owned.map(|owned| scan(&*view, owned, &list)).transpose())
+        });
+        match scanned.await {
+            Ok(Some(page)) => response::Kind::MarkPage(page),
+            Ok(None) => self.router.not_leader(group_id),
+            Err(error) => response::Kind::Failed(self.store.read_failed(&error)),
+        }
+    }
+}
+
+fn scan(store: &dyn Read, owned: Range<Slot>, list: &ListMarks) -> std::result::Result<MarkPage, Error> {
+    let mut page = MarkPage { slots: Some(slots::to_message(&owned)), ..MarkPage::default() };
+    let (enough, mut bytes) = (list.count_max.max(u64::from(list.limit) + 1), 0);
+    let after_slot = (!list.after.is_empty()).then(|| slot_of(&list.namespace_id, &list.after));
+    for slot in owned {
+        let mut range = keys::marks(slot, &list.namespace_id);
+        if after_slot == Some(slot) {
+            let after = Key::Mark { namespace: Id::new(&list.namespace_id), workflow: list.after.as_str().into() };
+            range.start = KeyRange::one(after.encode(slot)).end;
+        }
+        store.scan(&range, Direction::Forward, &mut |key, value| {
+            page.count += 1;
+            if page.items.len() < list.limit as usize
+                && bytes < PAGE_BYTES_MAX
+                && let Ok((_, Key::Mark { workflow, .. })) = Key::parse(key)
+            {
+                bytes += key.len() + value.len();
+                // A row that cannot be decoded must not hide its entity.
+                let mark = Some(Mark::decode(value).unwrap_or_default());
+                page.items.push(mark_page::Item { encoded_id: workflow.into_owned(), mark });
+            }
+            if page.count < enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        if page.count >= enough {
+            break;
+        }
+    }
+    Ok(page)
+}

@@ -1,0 +1,61 @@
+//! Writes an imported run; see `import.rs`.
+
+use alloc::vec::Vec;
+
+use bristlecone_proto::entity::{Rejection, Reply};
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+
+use super::Draft;
+use crate::entity::Run;
+use crate::workflow::{fold, rebuild, routing};
+use crate::{Step, budget, stuck};
+
+impl Draft<'_> {
+    /// Folds a batch that continues the run's history, and appends it unchanged. `accept` sees each event first.
+    ///
+    /// # Errors
+    /// The first error of `accept`.
+    pub fn append_imported(
+        &mut self,
+        run_id: &str,
+        batch: Vec<HistoryEvent>,
+        accept: impl Fn(&mut Run, &HistoryEvent) -> Result<(), Rejection>,
+    ) -> Result<(), Rejection> {
+        self.spend(batch.len() * budget::EVENT_WORK);
+        let limits = self.ctx.limits;
+        let (run, writing) = self.run_and_history(run_id);
+        let batch_id = run.head.next_event_id;
+        for event in &batch {
+            accept(run, event)?;
+            rebuild::fold_event(run, event, batch_id, limits, &mut writing.deferred);
+        }
+        writing.finished.push(batch);
+        Ok(())
+    }
+
+    /// Makes the run visible, if it is not yet. If it becomes the current run, the previous one must be closed.
+    pub fn publish_imported(&mut self, run_id: &str, is_current: bool) {
+        self.run_mut(run_id).head.is_staged = false;
+        let first_run_id = self.run(run_id).started.first_execution_run_id.clone();
+        let record = self.record_mut();
+        record.staging.take_if(|staging| staging.run_id == run_id);
+        if is_current {
+            (record.current_run_id, record.first_run_id) = (run_id.into(), first_run_id);
+        }
+    }
+
+    /// Ends a step that has changed only this run. Unlike [`Draft::finish`], it does not react to the run's state, so
+    /// it adds no event and triggers no callback.
+    pub fn finish_import(mut self, run_id: &str, reply: Reply) -> Step {
+        self.end_batch(run_id);
+        self.finish_folding(run_id);
+        let run = self.run_mut(run_id);
+        run.head.stuck = stuck::of_run(run);
+        fold::activity::update_pause_info(run);
+        routing::store_key_version(run);
+        self.move_out_ids(run_id);
+        self.record_search_types();
+        self.update_state_sizes();
+        self.seal(reply)
+    }
+}

@@ -1,0 +1,68 @@
+//! Marks, which say that an entity must be copied from a migration's source.
+//!
+//! # Contract
+//! Whoever learns of a change at the source marks its entity afterwards. The copier reads the mark's counter, then the
+//! source, imports what it has read, and clears the mark with that counter. The mark stays if the counter has moved on,
+//! or if the copy is unsettled. So an entity without a mark has every change for which it was ever marked.
+
+use bristlecone_proto::entity::{AddMark, Rejection, Reply, reply::Kind};
+use bristlecone_proto::record::Mark;
+
+use super::outdated;
+use crate::entity::draft::Draft;
+use crate::entity::ids;
+use crate::{Step, reply};
+
+/// Maximum number of runs that a mark names. The copier may fill only a part, because it can retry without harm.
+const RUNS_MAX: usize = 1_024;
+const COPIER_RUNS_MAX: usize = 256;
+
+/// Handles `AddMark`.
+pub(crate) fn add(mut draft: Draft<'_>, input: &AddMark) -> Step {
+    let now = draft.ctx().now.0;
+    let record = draft.record_mut();
+    // The outbox's sequence never repeats a number, even after the entity has been without a record.
+    let counter = record.next_send;
+    record.next_send += 1;
+    let mark = record.mark.get_or_insert_with(|| Mark { floor: counter, since: now, ..Mark::default() }.into());
+    mark.counter = counter;
+    if input.is_from_gateway {
+        mark.gateway_counter = counter;
+    }
+    let before = mark.runs.len();
+    // A client may name anything as a run, but no source has a run with such an id.
+    mark.runs.extend(input.run_ids.iter().filter(|id| ids::is_uuid(id)).map(|id| (id.clone(), counter)));
+    if mark.runs.len() > before.max(if input.is_from_gateway { RUNS_MAX } else { COPIER_RUNS_MAX }) {
+        return draft.reject(reply::busy_workflow("too many runs of this workflow are waiting to be copied"));
+    }
+    draft.finish(answer(true))
+}
+
+/// Handles `ClearMark`.
+pub(crate) fn clear(mut draft: Draft<'_>, counter: u64) -> Step {
+    let Some(mut mark) = draft.record().and_then(|record| record.mark.clone()) else {
+        return draft.unchanged(answer(false));
+    };
+    let is_unsettled = draft.entity().current().is_some_and(|run| run.head.is_unsettled);
+    let remains = mark.counter != counter || is_unsettled;
+    mark.runs.retain(|_, named_at| *named_at > counter);
+    draft.record_mut().mark = remains.then_some(mark);
+    draft.finish(answer(remains))
+}
+
+/// Checks that an import whose sender read the counter `read` does not follow one that read the source later.
+///
+/// # Errors
+/// `ABORTED` if it may.
+pub(super) fn admit_import(draft: &mut Draft<'_>, read: u64) -> Result<(), Rejection> {
+    if read == 0 {
+        return Ok(());
+    }
+    let mark = draft.record_mut().mark.as_mut().filter(|mark| mark.floor <= read);
+    mark.ok_or_else(|| outdated("the entity has been copied since this import began"))?.floor = read;
+    Ok(())
+}
+
+fn answer(is_marked: bool) -> Reply {
+    reply::of(Kind::IsMarked(is_marked))
+}
