@@ -336,6 +336,14 @@ need_newer_temporal() {
   CGO_ENABLED=0 GOBIN=${newer_temporal%/*} go install "go.temporal.io/server/cmd/server@$temporal_server"
 }
 
+# Puts PostgreSQL on the PATH, and the newer release's schema tool next to its server. Fails without PostgreSQL.
+need_postgres() {
+  need_conda_program postgres postgresql || return
+  need_newer_temporal
+  [ -x "${newer_temporal%/*}/sql" ] ||
+    CGO_ENABLED=0 GOBIN=${newer_temporal%/*} go install "go.temporal.io/server/cmd/tools/sql@$temporal_server"
+}
+
 # ---------------------------------------------------------------- nodes
 
 api_port() { echo $((first_port + 100 * ($1 - 1))); }

@@ -10,7 +10,7 @@
 //! 3. [`AdmittedCall::handle`] takes the typed request. It authorizes the call, screens its fields, applies the node's
 //!    rate limit to cluster-wide RPCs, passes the metadata read barrier if the RPC needs it, and runs the handler.
 //!    [`AdmittedCall::handle_encoded`] does the same for protobuf bytes, after checking their shape and charging their
-//!    memory.
+//!    memory. It alone lets `gateway.rs` forward or queue the calls of a namespace that is moving.
 //!
 //! A namespace's rate limit and memory share apply when the handler resolves the namespace (`namespaces.rs`), because
 //! some requests name it only inside a task token.
@@ -25,10 +25,13 @@ use bristlecone_base::memory::{self, CallMemory, Priority};
 use bristlecone_base::node_health::quorum;
 use bristlecone_base::prometheus;
 use bristlecone_engine::routing;
-use bristlecone_machine::reply::{code, plain};
+use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::Phase;
+use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
 use bytes::Bytes;
+use futures::FutureExt;
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -42,7 +45,7 @@ use super::rpcs::{
 };
 use super::screen::{Findings, Screened};
 use super::traced::CallTrace;
-use super::{Call, CallMetadata, Frontend, Result, actions, errors, hold, version};
+use super::{Call, CallMetadata, Frontend, Result, actions, errors, gateway, hold, version};
 use crate::auth::{Caller, Credentials, Origin, Refusal, Requirement};
 
 /// The memory tenant of all anonymous calls of open RPCs. No namespace has this id.
@@ -74,16 +77,27 @@ pub struct Admission<'a> {
 
 /// A call that passed the checks on its metadata and is ready for its request.
 pub struct AdmittedCall {
-    rpc: &'static Rpc,
+    pub(super) rpc: &'static Rpc,
     /// `None` if the call is neither authorized nor recorded.
     caller: Option<Arc<Caller>>,
     policy: &'static Policy,
     encoded_handler: EncodedHandler,
-    frontend: Frontend,
-    call: Call,
+    pub(super) frontend: Frontend,
+    pub(super) call: Call,
     memory: CallMemory,
     trace: CallTrace,
     findings: Findings,
+    steps: Steps,
+    /// Whether any namespace was moving when the call arrived.
+    may_be_moving: bool,
+}
+
+/// The steps that [`AdmittedCall::handle`] takes. The gateway puts its own between the checks and the handler.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Steps {
+    All,
+    Checks,
+    Handler,
 }
 
 impl Endpoint {
@@ -141,6 +155,7 @@ impl Endpoint {
         if call.deadline.is_some_and(|deadline| deadline <= call.started) {
             return Err(errors::deadline_exceeded());
         }
+        let meta = frontend.meta();
         Ok(AdmittedCall {
             rpc,
             caller,
@@ -150,7 +165,9 @@ impl Endpoint {
             call: call.clone(),
             memory: CallMemory::new(frontend.memory(), policy.priority),
             trace,
-            findings: Findings::new(frontend.meta().cluster.feature_level),
+            findings: Findings::new(meta.cluster.feature_level),
+            steps: Steps::All,
+            may_be_moving: meta.moving_namespaces().next().is_some(),
         })
     }
 }
@@ -201,6 +218,35 @@ impl AdmittedCall {
 
     /// Checks and decodes a protobuf request, [handles](Self::handle) it, and encodes the response.
     pub fn handle_encoded(self, request: Bytes) -> EncodedResponse {
+        if self.may_be_moving
+            && let Some(namespace) = gateway::intercept(&self.frontend, self.rpc, &self.call, &request)
+        {
+            return gateway::serve(self, namespace, request).boxed();
+        }
+        self.run_encoded(request)
+    }
+
+    /// Makes the checks that precede the handler, such as authorization. The response is empty.
+    pub(super) fn check_only(&mut self, request: Bytes) -> EncodedResponse {
+        let checks = Self {
+            caller: self.caller.clone(),
+            frontend: self.frontend.clone(),
+            call: self.call.clone(),
+            memory: self.memory(),
+            trace: self.trace.clone(),
+            findings: std::mem::replace(&mut self.findings, Findings::new(self.frontend.meta().cluster.feature_level)),
+            steps: Steps::Checks,
+            ..*self
+        };
+        checks.run_encoded(request)
+    }
+
+    /// Runs the handler for a request that has passed [`Self::check_only`].
+    pub(super) fn handle_checked(self, request: Bytes) -> EncodedResponse {
+        Self { steps: Steps::Handler, ..self }.run_encoded(request)
+    }
+
+    fn run_encoded(self, request: Bytes) -> EncodedResponse {
         let (handler, trace) = (self.encoded_handler, self.trace.clone());
         encoded::offload_if_large(request, move |request| trace.scope(handler(self, request)))
     }
@@ -210,7 +256,8 @@ impl AdmittedCall {
         self.trace.note_request(&self.call, request, namespace);
     }
 
-    /// Runs the RPC's handler. A long poll ends early if its namespace is deleted, or its credentials are revoked.
+    /// Runs the RPC's handler. A long poll ends early if its namespace is deleted or moves, or its credentials are
+    /// revoked.
     ///
     /// # Errors
     /// - `PERMISSION_DENIED`: the caller lacks a permission.
@@ -218,9 +265,9 @@ impl AdmittedCall {
     /// - `UNAVAILABLE`: the node could not confirm that its metadata is current, or the cluster is held.
     /// - Any rejection from `screen.rs` or from the handler.
     pub async fn handle<Q: RpcRequest>(self, request: Q) -> Result<Q::Response> {
-        let Self { rpc, caller, policy, frontend, call, trace, findings, .. } = self;
+        let Self { rpc, caller, policy, frontend, call, trace, findings, steps, .. } = self;
         debug_assert_eq!(rpc.name, Q::RPC, "the request belongs to another endpoint");
-        if let Some(caller) = &caller {
+        if let Some(caller) = caller.as_ref().filter(|_| steps != Steps::Handler) {
             // Boxed, so that it does not enlarge every call while authorization is off.
             let authorized = Box::pin(authorize(&frontend, caller, request.target(frontend.tokens()))).await;
             // A denial is final, so it must not rest on stale claims.
@@ -239,7 +286,7 @@ impl AdmittedCall {
             }
             frontend.admit_to_node()?;
         }
-        if !findings.is_empty() {
+        if !findings.is_empty() && steps != Steps::Handler {
             let screened =
                 Screened { operation: rpc.name, namespace: name.unwrap_or_default(), client: &call.client_name };
             Box::pin(frontend.screen(findings, (Q::PACKAGE, Q::NAME), screened)).await?;
@@ -252,6 +299,9 @@ impl AdmittedCall {
         if hold::applies(&frontend, rpc) {
             Box::pin(hold::check(&frontend, rpc.while_held, &call, is_cli)).await.map_err(adapt)?;
         }
+        if steps == Steps::Checks {
+            return Ok(Q::Response::default());
+        }
         let freshness = Freshness::before(policy.metadata, &frontend, name).await.map_err(adapt)?;
         let waits_in = name
             .filter(|_| policy.long_poll != LongPoll::Never)
@@ -259,13 +309,8 @@ impl AdmittedCall {
             .filter(|namespace| !namespace.is_deleted());
         let deleted = async {
             let Some(namespace) = &waits_in else { return std::future::pending().await };
-            frontend.metadata().deletions().wait(&namespace.record.id).await;
-            metrics::counter!("service_waits_ended_by_deletion").increment(1);
-            if policy.long_poll == LongPoll::Task {
-                Ok(Q::Response::default())
-            } else {
-                Err(frontend.deleted_meanwhile(&namespace.record))
-            }
+            let rejection = departure(&frontend, rpc, policy, &namespace.record).await;
+            if policy.long_poll == LongPoll::Task { Ok(Q::Response::default()) } else { Err(rejection) }
         };
         let revoked = async {
             let Some(caller) = caller.as_deref().filter(|_| policy.long_poll != LongPoll::Never) else {
@@ -275,9 +320,7 @@ impl AdmittedCall {
             // The client's next call is checked in full.
             match policy.long_poll {
                 LongPoll::Task => Ok(Q::Response::default()),
-                LongPoll::Event | LongPoll::Never => {
-                    Err(plain(code::UNAVAILABLE, "the credentials have changed; retry"))
-                }
+                LongPoll::Event | LongPoll::Never => Err(errors::credentials_changed()),
             }
         };
         let principal = caller.as_deref().and_then(|caller| principal(&frontend, caller, name));
@@ -317,6 +360,21 @@ impl Screen for AdmittedCall {
     fn keeps(&mut self, field: &Seen<'_>) -> bool {
         self.findings.keeps(field)
     }
+}
+
+/// Completes when a long poll must end because its namespace is deleted, or because the gateway would now forward or
+/// queue it. Returns the error for a client.
+async fn departure(frontend: &Frontend, rpc: &Rpc, policy: &Policy, namespace: &record::Namespace) -> Rejection {
+    let interrupts: fn(Phase) -> bool = match policy.long_poll {
+        LongPoll::Task if rpc.name == "PollActivityTaskQueue" => |phase| phase.is_remote() || phase.pauses_activities(),
+        LongPoll::Task => |phase| phase.is_remote() || phase.pauses_polls(),
+        LongPoll::Event | LongPoll::Never => Phase::is_remote,
+    };
+    if !frontend.metadata().deletions().wait(&namespace.id, interrupts).await {
+        return errors::moved();
+    }
+    metrics::counter!("service_waits_ended_by_deletion").increment(1);
+    frontend.deleted_meanwhile(namespace)
 }
 
 /// Returns an RPC's `operation` label.

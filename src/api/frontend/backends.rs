@@ -15,6 +15,7 @@ use bristlecone_engine::routing::{
     self, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
 };
 use bristlecone_engine::shard::TestClock;
+use bristlecone_migrate::temporal::Dialer;
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
 
 use super::Frontend;
@@ -37,6 +38,8 @@ pub struct Backends {
     pub namespace_data: Arc<NamespaceData>,
     /// Checks archival URIs.
     pub archive_locations: Arc<ArchiveLocations>,
+    /// Connects to Temporal, for namespaces whose calls are forwarded.
+    pub temporal: Arc<dyn Dialer>,
     /// Tracks worker heartbeats.
     pub workers: Arc<WorkerRegistry>,
     /// Reads and changes cluster metadata.

@@ -162,6 +162,12 @@ impl Call {
         matches!(self.client_name.as_str(), "temporal-python" | "temporal-dotnet" | "temporal-ruby" | "temporal-rust")
     }
 
+    /// Returns whether the caller is one of Temporal's SDKs, which repeat a wait that returns early.
+    pub(super) fn is_sdk(&self) -> bool {
+        self.is_core_sdk()
+            || matches!(self.client_name.as_str(), "temporal-go" | "temporal-java" | "temporal-typescript")
+    }
+
     /// Returns whether the caller is the web console.
     pub fn is_console(&self) -> bool {
         self.client_name == CONSOLE_CLIENT

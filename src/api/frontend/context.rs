@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::authorization::Confinement;
 use super::deployments::ChangeGates;
 use super::freshness::PacedBarriers;
+use super::gateway::Connections;
 use super::rates::{Quota, Rates, Tokens};
 use super::screen::FieldLog;
 use super::starts::{Start, Starts};
@@ -64,13 +65,14 @@ struct Inner {
     change_gates: ChangeGates,
     started_runs: StartedRuns,
     field_log: FieldLog,
+    connections: Connections,
 }
 
 impl Frontend {
     /// Creates a frontend with its own rate limits and counters.
     pub fn new(backends: Backends) -> Self {
         let draining = watch::Sender::new(false);
-        let (rates, waits, starts, barriers, change_gates, started_runs, field_log) = Default::default();
+        let (rates, waits, starts, barriers, change_gates, started_runs, field_log, connections) = Default::default();
         Self {
             inner: Arc::new(Inner {
                 backends,
@@ -82,6 +84,7 @@ impl Frontend {
                 change_gates,
                 started_runs,
                 field_log,
+                connections,
             }),
             call: None,
         }
@@ -221,6 +224,10 @@ impl Frontend {
 
     pub(super) fn field_log(&self) -> &FieldLog {
         &self.inner.field_log
+    }
+
+    pub(super) fn connections(&self) -> &Connections {
+        &self.inner.connections
     }
 
     pub(super) fn paced_barriers(&self) -> &PacedBarriers {

@@ -45,6 +45,16 @@ pub fn stopping() -> Rejection {
     plain(code::UNAVAILABLE, "this node is shutting down")
 }
 
+/// Ends a long poll whose caller must be authorized again.
+pub fn credentials_changed() -> Rejection {
+    plain(code::UNAVAILABLE, "the credentials have changed; retry")
+}
+
+/// Ends a long poll whose namespace has moved to Temporal.
+pub fn moved() -> Rejection {
+    plain(code::UNAVAILABLE, "the namespace has just moved; retry")
+}
+
 /// The node rejects all client calls for the given reason.
 pub fn fenced(reason: String) -> Rejection {
     plain(code::UNAVAILABLE, reason)

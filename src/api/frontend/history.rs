@@ -370,7 +370,7 @@ impl HistorySource for Frontend {
 }
 
 /// Recognizes a [`Frontend::first_page_token`]. No run's history ends before its first event.
-fn is_first_page(token: &HistoryPageToken) -> bool {
+pub(super) fn is_first_page(token: &HistoryPageToken) -> bool {
     token.end_event_id == 1
 }
 

@@ -18,7 +18,9 @@ use bristlecone_base::memory::{self, Priority};
 use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::planted;
+use bytes::Bytes;
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::context::WORKER_GRACE;
@@ -60,6 +62,16 @@ pub(super) enum Wait {
     Change(Instant),
     /// A worker waits for a task. The handler is never abandoned, because it may have taken one.
     Task(Instant),
+}
+
+/// A long poll that is ready to be forwarded to Temporal.
+pub(super) struct Prepared {
+    /// The encoded request, with the ids that all attempts must share.
+    pub request: Bytes,
+    /// The end of the wait.
+    pub until: Instant,
+    /// The encoded pending response, if there is one.
+    pub pending: Option<Bytes>,
 }
 
 /// The run that the attempts of a long poll have found.
@@ -160,6 +172,18 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
     tracing::debug!(reason = failure.message, "long poll failed; asking the caller to poll again");
     metrics::counter!("service_waits_interrupted").increment(1);
     Ok(response)
+}
+
+/// Begins an encoded request as [`serve`] would. Returns `None` unless it is a client's long poll.
+pub(super) fn prepare<Q: LongPollRequest>(frontend: &Frontend, call: &mut Call, request: &[u8]) -> Option<Prepared> {
+    let mut request = Q::decode(request).ok()?;
+    let Wait::Change(until) = request.begin(frontend, call)? else { return None };
+    if until < call.hard_deadline() {
+        shorten_for_sdk(frontend, call, request.target_namespace().unwrap_or_default());
+    }
+    let encoded = request.encode_to_vec().into();
+    let pending = request.pending(frontend, None).map(|response| response.encode_to_vec().into());
+    Some(Prepared { request: encoded, until: call.within_polls_end(until), pending })
 }
 
 /// Ends the wait while the caller's SDK would still retry it. Otherwise a crash of this node, or a lost connection,

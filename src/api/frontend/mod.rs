@@ -25,6 +25,7 @@ pub(crate) mod encoded;
 pub(crate) mod errors;
 mod feature_flags;
 mod freshness;
+mod gateway;
 mod history;
 mod hold;
 mod long_poll;

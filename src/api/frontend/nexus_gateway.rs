@@ -123,8 +123,8 @@ impl NexusCall {
     /// Resolves the target and admits the request to its namespace. `token` is the callback token of a completion.
     ///
     /// # Errors
-    /// The target does not exist, the caller lacks the write role in its namespace, a limit is reached, or the cluster
-    /// is held.
+    /// The target does not exist, the caller lacks the write role in its namespace, a limit is reached, the cluster is
+    /// held, or Temporal owns the namespace.
     pub async fn admit(&self, route: NexusRoute, token: &str) -> NexusResult<Admitted> {
         let (admitted, while_held) = match route {
             NexusRoute::Queue { namespace, queue } => {
@@ -136,6 +136,10 @@ impl NexusCall {
         if self.frontend.meta().is_held() {
             let held = hold::check(&self.frontend, while_held, &self.call, false).await;
             held.map_err(|rejection| HandlerError::exposing(&rejection))?;
+        }
+        if admitted.namespace.record.migration_phase().is_remote() {
+            let text = "Temporal owns this namespace, and Nexus requests are not forwarded to it";
+            return Err(HandlerError::new(ErrorType::Unavailable, text));
         }
         Ok(admitted)
     }

@@ -7,6 +7,7 @@ use bristlecone_proto::entity::{
     ActivityRef, ActivityTaskToken, EntityId, NexusTaskToken, QueryTaskToken, Rejection, WorkflowTaskToken,
 };
 
+use super::gateway::tokens::{self, TaskToken};
 use super::namespaces::entity_id;
 use super::{Frontend, Result, activities, check, errors};
 
@@ -23,15 +24,45 @@ impl Frontend {
         self.tokens().open(token).map_err(|BadToken| self.wrong_token::<T>(token))
     }
 
-    /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`,
-    /// as in Temporal. This case does occur: when the replay for a query fails, the Go SDK sends the query task's token
-    /// to `RespondWorkflowTaskFailed`. So does a token from before a restore.
-    fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
+    /// Like [`Self::open_task`], but also accepts Temporal's token for a task that was imported.
+    pub(super) fn open_workflow_task(&self, token: &[u8], namespace: &str) -> Result<WorkflowTaskToken> {
+        self.open_or_convert(token, namespace, TaskToken::of_workflow_task)
+    }
+
+    /// Returns whether this cluster issued a token, for any kind of task.
+    pub(super) fn is_own_task_token(&self, token: &[u8]) -> bool {
         let tokens = self.tokens();
-        let is_task_token = tokens.is_authentic::<WorkflowTaskToken>(token)
+        tokens.is_authentic::<WorkflowTaskToken>(token)
             || tokens.is_authentic::<ActivityTaskToken>(token)
             || tokens.is_authentic::<NexusTaskToken>(token)
-            || tokens.is_authentic::<QueryTaskToken>(token);
+            || tokens.is_authentic::<QueryTaskToken>(token)
+    }
+
+    fn open_or_convert<T: Token>(&self, token: &[u8], name: &str, convert: fn(TaskToken) -> Option<T>) -> Result<T> {
+        self.open_task(token, name).or_else(|rejection| match self.imported_task(token).and_then(convert) {
+            // Authorization goes by the name, because it trusts only signed tokens.
+            Some(_) if name.is_empty() && self.confinement().is_some() => Err(errors::namespace_not_set()),
+            converted => converted.ok_or(rejection),
+        })
+    }
+
+    fn imported_task(&self, token: &[u8]) -> Option<TaskToken> {
+        TaskToken::parse(token)
+            .filter(|task| self.has_migrated(&task.namespace_id))
+            .filter(|task| check::workflow_id(&task.workflow_id, &self.settings().core).is_ok())
+            .filter(|task| !task.run_id.is_empty() && check::run_id(&task.run_id).is_ok())
+    }
+
+    fn has_migrated(&self, namespace_id: &str) -> bool {
+        self.meta().namespace_by_id(namespace_id).is_some_and(|entry| entry.record.migration.is_some())
+    }
+
+    /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`,
+    /// as in Temporal. This case does occur: when the replay for a query fails, the Go SDK sends the query task's token
+    /// to `RespondWorkflowTaskFailed`. So does a token from before a restore or a migration.
+    fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
+        let is_task_token =
+            self.is_own_task_token(token) || tokens::namespace_id(token).is_some_and(|id| self.has_migrated(id));
         match T::KIND {
             _ if !is_task_token => errors::bad_task_token(),
             WorkflowTaskToken::KIND => reply::workflow_task_not_found(),
@@ -43,7 +74,7 @@ impl Frontend {
 
     /// Resolves the activity that a token was issued for. `namespace` comes from the request and may be empty.
     pub(super) fn activity_by_token(&self, token: &[u8], namespace: &str) -> Result<(EntityId, ActivityRef)> {
-        let token: ActivityTaskToken = self.open_task(token, namespace)?;
+        let token: ActivityTaskToken = self.open_or_convert(token, namespace, TaskToken::of_activity)?;
         let namespace = self.token_namespace(&token.namespace_id, namespace)?;
         match EntityKind::of(&token.workflow_id) {
             EntityKind::Activity => self.check_standalone_activities(&namespace.record.name)?,
@@ -57,6 +88,7 @@ impl Frontend {
             attempt: token.attempt,
             by_id: false,
             started_time: token.started_time,
+            is_imported: token.is_imported,
         };
         Ok((entity, activity))
     }

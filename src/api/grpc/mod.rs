@@ -13,6 +13,7 @@ mod codec;
 pub(crate) mod headers;
 mod service;
 pub(crate) mod status;
+mod temporal_admin;
 mod test_service;
 #[cfg(test)]
 mod tests;

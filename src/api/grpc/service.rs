@@ -23,7 +23,7 @@ use tonic_reflection::server::Builder;
 use tower::ServiceExt;
 
 use super::test_service::{TestCall, served_descriptors};
-use super::{access, admin, codec, headers, status, upload};
+use super::{access, admin, codec, headers, status, temporal_admin, upload};
 use crate::auth::{Caller, Origin};
 use crate::connection::{self, Client, Options, Paid, Pools, Running, STREAMS_MAX, Sender, Unsent, Uploads};
 use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
@@ -108,6 +108,9 @@ impl ApiService {
             return tonic::Status::unavailable(message).into_http();
         }
         let Some(endpoint) = self.endpoints.get(request.uri().path()) else {
+            if let Some(refusal) = temporal_admin::refusal(request.uri().path()) {
+                return refusal.into_http();
+            }
             let serve = |request| self.serve_other_in_time(request);
             return Box::pin(access::guarded(self.frontend.guard(), request, serve)).await;
         };
@@ -158,7 +161,8 @@ impl ApiService {
         let client = request.extensions().get::<Client>().cloned();
         let sender = Sender::of(request.extensions().get::<Arc<Caller>>().map(Arc::as_ref));
         let (budget, connection) = (self.frontend.memory(), client.as_ref().map_or(Tenant::NONE, Client::tenant));
-        let bytes_max = request_bytes_max(sender == Sender::Guest, 0).min(OTHER_REQUEST_BYTES_MAX);
+        let is_guest = sender == Sender::Guest;
+        let bytes_max = if is_guest { GUEST_REQUEST_BYTES_MAX } else { admin::bytes_max(request.uri().path()) };
         // Only reflection takes several messages. It needs a role, and accepts no compression.
         let request =
             if is_reflection { request } else { upload::receive_plain(&self.uploads, request, bytes_max).await? };

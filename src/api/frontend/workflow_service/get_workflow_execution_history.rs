@@ -2,6 +2,7 @@
 
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
 
+use crate::frontend::gateway::tokens::history_from_temporal;
 use crate::frontend::history::{Direction, HistoryRead, HistoryResponse};
 use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
@@ -18,8 +19,9 @@ pub async fn handle(
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (frontend.tokens(), &*settings);
     let _permit = request.wait_new_event.then(|| frontend.acquire_wait_permit(&request.namespace)).transpose()?;
-    let mut reading =
-        HistoryRead::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
+    let token = request.next_page_token;
+    let moved = namespace.record.migration.as_ref().and_then(|_| history_from_temporal(&token, &entity, known.0));
+    let mut reading = HistoryRead::begin(entity, execution, request.maximum_page_size, &moved.unwrap_or(token), known)?;
     reading.filter = filter;
     reading.wait = request.wait_new_event;
     reading.skip_archival = request.skip_archival;

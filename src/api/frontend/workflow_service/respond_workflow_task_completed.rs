@@ -2,7 +2,6 @@
 
 use bristlecone_machine::time::timestamp;
 use bristlecone_machine::{reply, validate};
-use bristlecone_proto::entity::WorkflowTaskToken;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -18,7 +17,7 @@ pub async fn handle(
     call: Call,
     mut request: RespondWorkflowTaskCompletedRequest,
 ) -> Result<RespondWorkflowTaskCompletedResponse> {
-    let mut token: WorkflowTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
+    let mut token = frontend.open_workflow_task(&request.task_token, &request.namespace)?;
     let namespace = frontend.token_namespace(&token.namespace_id, &request.namespace)?;
     check::identity(&request.identity, &frontend.settings().core)?;
     let build = request.worker_version_stamp.as_ref().map(|stamp| (stamp.build_id.as_str(), stamp.use_versioning));
@@ -34,7 +33,8 @@ pub async fn handle(
         frontend.control_queue(&namespace.record.name, request.worker_control_task_queue)?;
     // Start no eager activities while a member is shutting down. If the shard loses its quorum, this call may commit
     // without the worker getting the response, and the worker would never receive the activities that it started.
-    if !call.supports_eager_activities || frontend.dispatcher().is_member_departing() {
+    let is_exporting = namespace.record.migration_phase().pauses_activities();
+    if !call.supports_eager_activities || frontend.dispatcher().is_member_departing() || is_exporting {
         request.commands.iter_mut().for_each(without_eager_start);
     }
     check::annotate_types_in_commands(&mut request.commands, &namespace.record, &frontend.meta());

@@ -1,6 +1,6 @@
 //! `RespondWorkflowTaskFailed` reports that a worker could not process a workflow task.
 
-use bristlecone_proto::entity::{FailWorkflowTask, WorkflowTaskToken};
+use bristlecone_proto::entity::FailWorkflowTask;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskFailedRequest, RespondWorkflowTaskFailedResponse,
 };
@@ -13,7 +13,7 @@ pub async fn handle(
     call: Call,
     mut request: RespondWorkflowTaskFailedRequest,
 ) -> Result<RespondWorkflowTaskFailedResponse> {
-    let token: WorkflowTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
+    let token = frontend.open_workflow_task(&request.task_token, &request.namespace)?;
     let namespace = frontend.token_namespace(&token.namespace_id, &request.namespace)?;
     check::identity(&request.identity, &frontend.settings().core)?;
     // Drop the encoded token, because the shard receives the decoded one.

@@ -1,0 +1,257 @@
+"""Application for the drill: application.py ADDRESS NAMESPACE. Equivalent to the Go program `migration`."""
+
+import asyncio
+import os
+import sys
+import traceback
+from collections.abc import Awaitable
+from datetime import timedelta
+
+from temporalio import activity, workflow
+from temporalio.client import (
+    Client,
+    Schedule,
+    ScheduleActionStartWorkflow,
+    ScheduleIntervalSpec,
+    ScheduleOverlapPolicy,
+    SchedulePolicy,
+    ScheduleSpec,
+)
+from temporalio.common import RetryPolicy
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
+from temporalio.service import RPCError, RPCStatusCode
+from temporalio.worker import Replayer, UnsandboxedWorkflowRunner, Worker
+
+QUEUE = "python"
+ACCOUNTS = 3
+CLIENTS = 2
+CREDITS_PER_RUN = 6
+# A task that a killed node has lost is started again after this time.
+TASK_TIMEOUT = timedelta(seconds=4)
+START = {"task_queue": QUEUE, "task_timeout": TASK_TIMEOUT}
+RETRY = RetryPolicy(initial_interval=timedelta(milliseconds=100))
+
+
+@workflow.defn
+class Account:
+    @workflow.init
+    def __init__(self, balance: int) -> None:
+        self.credits = [balance]
+
+    @workflow.run
+    async def run(self, balance: int) -> int:
+        await workflow.wait_condition(lambda: 0 in self.credits[1:] or len(self.credits) > CREDITS_PER_RUN)
+        return self.balance() if 0 in self.credits[1:] else workflow.continue_as_new(self.balance())
+
+    @workflow.signal
+    def credit(self, amount: int) -> None:
+        self.credits.append(amount)
+
+    @workflow.query
+    def balance(self) -> int:
+        return sum(self.credits)
+
+
+@workflow.defn
+class Transfer:
+    def __init__(self) -> None:
+        self.notes = self.approvals = 0
+
+    @workflow.run
+    async def run(self, amount: int) -> int:
+        await workflow.wait_condition(lambda: self.approvals > 0)
+        await workflow.execute_activity("confirm", False, start_to_close_timeout=TASK_TIMEOUT, retry_policy=RETRY)
+        await asyncio.sleep(0.2)
+        await workflow.execute_child_workflow(Move.run, amount, task_timeout=TASK_TIMEOUT)
+        return self.approvals + self.notes
+
+    @workflow.signal
+    def note(self) -> None:
+        self.notes += 1
+
+    @workflow.update
+    def approve(self) -> int:
+        self.approvals += 1
+        return self.approvals
+
+
+@workflow.defn
+class Move:
+    @workflow.run
+    async def run(self, amount: int) -> None:
+        await send(account_id(amount), "credit", -amount)
+        await send(account_id(amount + 1), "credit", amount)
+
+
+@workflow.defn
+class Escrow:
+    @workflow.run
+    async def run(self) -> str:
+        hour = timedelta(hours=1)
+        return await workflow.execute_activity("confirm", True, start_to_close_timeout=hour, retry_policy=RETRY)
+
+
+@workflow.defn
+class Fee:
+    @workflow.run
+    async def run(self) -> None:
+        await send("python-payer", "credit", -1)
+        await send("python-ledger", "pay", workflow.info().workflow_id)
+
+
+@workflow.defn
+class Ledger:
+    def __init__(self) -> None:
+        self.paid: list[str] = []
+
+    @workflow.run
+    async def run(self) -> None:
+        await workflow.wait_condition(lambda: False)
+
+    @workflow.signal
+    def pay(self, fee: str) -> None:
+        self.paid.append(fee)
+
+    @workflow.query
+    def fees(self) -> list[str]:
+        return self.paid
+
+
+# Outside debug mode, the SDK takes a stall of 2 s for a deadlock.
+WORKFLOWS = {
+    "workflows": [Account, Transfer, Move, Escrow, Fee, Ledger],
+    "workflow_runner": UnsandboxedWorkflowRunner(),
+    "debug_mode": True,
+    "build_id": "drill",
+}
+
+
+class Bank:
+    """The client and the activity. Each other public method is a command."""
+
+    def __init__(self, client: Client) -> None:
+        self.client, self.started, self.completed = client, 0, 0
+        self.accounts = [client.get_workflow_handle(account_id(number)) for number in range(ACCOUNTS)]
+        self.attempts: set[tuple[str, int]] = set()
+        self.completions: list[asyncio.Task] = []
+        self.escrow_token: asyncio.Future[bytes] = asyncio.Future()
+        self.replayer = Replayer(**WORKFLOWS)
+
+    @activity.defn
+    async def confirm(self, is_escrow: bool) -> None:
+        info = activity.info()
+        if (info.workflow_id, info.attempt) in self.attempts:
+            fail(f"attempt {info.attempt} of {info.workflow_id} ran twice")
+        self.attempts.add((info.workflow_id, info.attempt))
+        if info.attempt == 1:
+            raise ApplicationError("try again", category=ApplicationErrorCategory.BENIGN)
+        if is_escrow:
+            self.escrow_token.set_result(info.task_token)
+        else:
+            self.completions.append(asyncio.create_task(or_fail(self._complete(info.task_token))))
+        activity.raise_complete_async()
+
+    async def open(self) -> None:
+        for account in [*map(account_id, range(ACCOUNTS)), "python-payer"]:
+            await self.client.start_workflow(Account.run, 0, id=account, **START)
+        await self.client.start_workflow(Ledger.run, id="python-ledger", **START)
+        await self.client.start_workflow(Escrow.run, id="python-escrow", **START)
+        action = ScheduleActionStartWorkflow(Fee.run, id="python-fee", **START)
+        spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(timedelta(seconds=2))])
+        policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL)
+        await self.client.create_schedule("python-fees", Schedule(action, spec, policy))
+        await self.escrow_token
+
+    async def watch(self) -> None:
+        self.waiters = asyncio.gather(*(or_fail(account.result()) for account in self.accounts))
+
+    async def run(self) -> None:
+        self.is_paused = False
+        self.transfers = asyncio.gather(*(or_fail(self._run_transfers()) for _ in range(CLIENTS)))
+
+    async def wait(self) -> None:
+        goal = self.completed + CLIENTS
+        while self.completed < goal:
+            await asyncio.sleep(0.05)
+
+    async def pause(self) -> None:
+        self.is_paused = True
+        await self.transfers
+        self._check([await account.query(Account.balance) for account in self.accounts])
+
+    async def release(self) -> None:
+        escrow = self.client.get_async_activity_handle(task_token=await self.escrow_token)
+        await escrow.heartbeat()
+        await escrow.complete("released")
+        assert await self.client.get_workflow_handle("python-escrow").result() == "released"
+
+    async def fees(self) -> str:
+        balance = await self.client.get_workflow_handle("python-payer").query(Account.balance)
+        return " ".join([str(balance), *await self.client.get_workflow_handle("python-ledger").query(Ledger.fees)])
+
+    async def replay(self, workflow_id: str, run_id: str) -> None:
+        history = await self.client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history()
+        await self.replayer.replay_workflow(history)
+
+    async def close(self) -> None:
+        for account in self.accounts:
+            await account.signal(Account.credit, 0)
+        self._check(await self.waiters)
+
+    async def _complete(self, token: bytes) -> None:
+        await asyncio.sleep(0.2)
+        try:
+            await self.client.get_async_activity_handle(task_token=token).complete()
+        except RPCError as error:
+            # On any server, this is the answer to the SDK's retry of a completion whose response a crash has lost.
+            if error.status != RPCStatusCode.NOT_FOUND:
+                raise
+
+    async def _run_transfers(self) -> None:
+        while not self.is_paused:
+            self.started += 1
+            name = f"python-transfer-{self.started}"
+            transfer = await self.client.start_workflow(Transfer.run, self.started, id=name, **START)
+            await transfer.signal(Transfer.note)
+            assert await transfer.execute_update(Transfer.approve) == 1, name
+            assert await transfer.result() == 2, name
+            self.completed += 1
+
+    def _check(self, balances: list[int]) -> None:
+        expected = [0] * ACCOUNTS
+        for amount in range(1, self.started + 1):
+            expected[amount % ACCOUNTS] -= amount
+            expected[(amount + 1) % ACCOUNTS] += amount
+        assert balances == expected, f"the balances are {balances}, not {expected}"
+
+
+async def send(workflow_id: str, signal: str, argument: object) -> None:
+    await workflow.get_external_workflow_handle(workflow_id).signal(signal, argument)
+
+
+def account_id(number: int) -> str:
+    return f"python-account-{number % ACCOUNTS}"
+
+
+def fail(what: str) -> None:
+    print(f"FAILED: {what}", file=sys.stderr, flush=True)
+    os._exit(1)
+
+
+async def or_fail(work: Awaitable):
+    try:
+        return await work
+    except Exception:
+        fail(traceback.format_exc())
+
+
+async def main(address: str, namespace: str) -> None:
+    bank = Bank(await Client.connect(address, namespace=namespace))
+    async with Worker(bank.client, task_queue=QUEUE, activities=[bank.confirm], **WORKFLOWS):
+        while words := (await asyncio.to_thread(sys.stdin.readline)).split():
+            print("reply:", await or_fail(getattr(bank, words[0])(*words[1:])) or "", flush=True)
+        os._exit(0)
+
+
+if __name__ == "__main__":
+    asyncio.run(or_fail(main(*sys.argv[1:])))

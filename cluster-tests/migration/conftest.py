@@ -1,0 +1,25 @@
+"""Fixtures: one Temporal and one secured cluster for the whole session. Each test uses its own namespaces."""
+
+import pytest
+
+from servers import bristlecone_cluster, temporal_server
+
+
+@pytest.fixture(scope="session")
+def temporal():
+    """A `servers.Temporal`, which also accepts exports."""
+    with temporal_server() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def cluster():
+    """A `servers.Bristlecone`. A test that kills a node must call `start_all` before it ends."""
+    with bristlecone_cluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def namespace(temporal):
+    """The name of a new namespace on Temporal."""
+    return temporal.create_namespace("shop")

@@ -1,0 +1,166 @@
+"""The drill: Go and Python applications keep running while their namespace moves here, under crashes, and back.
+
+The applications check their own balances, and exit on any error. They connect to a balancer, which stands for the
+address that an operator changes.
+"""
+
+import asyncio
+import json
+import os
+import sys
+import time
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from datetime import datetime
+from pathlib import Path
+
+from harness import NODES, TIMEOUT
+from servers import Balancer, bristlecone_cluster, temporal_server, until
+
+FEE_INTERVAL_SECONDS = 2
+
+
+class Application:
+    """A process that answers each command with a line."""
+
+    def __init__(self, process, log):
+        self.process, self.log = process, log
+
+    async def do(self, *words):
+        assert self.process.returncode is None, self.last_words()
+        self.process.stdin.write(f"{' '.join(words)}\n".encode())
+        try:
+            while line := (await asyncio.wait_for(self.process.stdout.readline(), TIMEOUT)).decode():
+                if line.startswith("reply:"):
+                    return line.split()[1:]
+        except asyncio.TimeoutError:
+            pass
+        raise AssertionError(f"no reply to {words}: {self.last_words()}")
+
+    def last_words(self):
+        return self.log.read_text()[-3000:]
+
+
+@asynccontextmanager
+async def application(log, *command):
+    with log.open("w") as errors:
+        pipe = asyncio.subprocess.PIPE
+        process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=errors)
+    try:
+        yield Application(process, log)
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
+
+
+async def test_applications_keep_running_while_their_namespace_moves_here_and_back(temporal, tmp_path):
+    began = time.monotonic()
+
+    async def everyone(*commands):
+        for command in commands:
+            await asyncio.gather(*(each.do(command) for each in applications.values()))
+            print(f"{time.monotonic() - began:5.1f} s: {command}")
+
+    async def migrate(command, *arguments):
+        addresses = ",".join(cluster.address(n) for n in NODES)
+        print(await asyncio.to_thread(cluster.migrate, command, namespace, f"--address={addresses}", *arguments))
+        print(f"{time.monotonic() - began:5.1f} s: migrate {command}")
+
+    def phase():
+        return json.loads(cluster.migrate("status", namespace, "-o", "json"))["migrations"][0]["phase"]
+
+    async with AsyncExitStack() as stack:
+        source_stack = stack.enter_context(ExitStack())
+        source = source_stack.enter_context(temporal_server(accepts_imports=False))
+        cluster = stack.enter_context(bristlecone_cluster(is_secured=False))
+        namespace = source.create_namespace("bank")
+        balancer = await stack.enter_async_context(Balancer(source.address))
+        programs = {
+            "go": [Path(os.environ["BRISTLECONE_GO_PROGRAMS"]) / "migration"],
+            "python": [sys.executable, Path(__file__).with_name("application.py")],
+        }
+        applications = {
+            name: await stack.enter_async_context(application(tmp_path / name, *program, balancer.address, namespace))
+            for name, program in programs.items()
+        }
+        await everyone("open", "run", "wait")
+        await migrate("start", "--temporal-address", source.address, "--wait")
+
+        # Python's SDK does not retry a call that has waited for ten seconds in Temporal, so none may be open now.
+        await everyone("pause")
+        # The first two connections go to nodes 2 and 3, which are killed.
+        balancer.switch(*(cluster.address(n) for n in NODES))
+        await everyone("watch", "run", "wait")
+        cluster.kill(2)
+        await everyone("wait")
+        await asyncio.to_thread(cluster.start_all)
+
+        cutover_began = time.time_ns()
+        cutover = asyncio.create_task(migrate("cutover", "--quiet-for=0s", "--max-pause=8s", "--watch=1s"))
+        await until(lambda: cutover.done() or phase() != "copying", "the cutover to begin")
+        cluster.kill(3)
+        await cutover
+        await asyncio.to_thread(cluster.start_all)
+        await everyone("release", "wait")
+        await compare_histories(await source.connect(namespace), await cluster.connect(namespace), cutover_began)
+        await until(lambda: phase() == "completed", "the migration to end")
+        source_stack.close()
+
+        await migrate("export", "--temporal-address", temporal.address)
+        await everyone("wait", "pause")
+        balancer.switch(temporal.address)
+        moved_back = time.time()
+        await everyone("run", "wait", "pause", "close")
+
+        client = await temporal.connect(namespace)
+        await asyncio.gather(*(check_fees(client, name, each, moved_back) for name, each in applications.items()))
+        runs = [run async for run in client.list_workflows()]
+        await asyncio.gather(*(replay(each, name, runs) for name, each in applications.items()))
+        print(f"{time.monotonic() - began:5.1f} s: replayed {len(runs)} runs")
+
+
+async def compare_histories(source, here, cutover_began):
+    """Checks that each of the source's histories is the start of ours, except for what Temporal added at the end.
+
+    That can be a timeout after the cutover, or a write that the node killed during it never acknowledged.
+    """
+    continued = 0
+    async for run in source.list_workflows():
+        if run.start_time.timestamp() * 1e9 >= cutover_began:
+            continue
+        handles = (side.get_workflow_handle(run.id, run_id=run.run_id) for side in (source, here))
+        theirs, ours = [(await handle.fetch_history()).events for handle in handles]
+        settled = [event for event in theirs if event.event_time.ToNanoseconds() < cutover_began]
+        assert list(ours[: len(settled)]) == settled, run.id
+        if run.close_time and len(settled) == len(theirs):
+            assert len(ours) == len(theirs), run.id
+        continued += len(ours) > len(theirs)
+    assert continued
+
+
+async def check_fees(client, name, application, moved_back):
+    """Checks that every scheduled time has moved its money exactly once, on all three servers."""
+
+    async def scheduled_times():
+        balance, *fees = await application.do("fees")
+        times = sorted(datetime.fromisoformat(fee.split("-fee-")[1].replace("Z", "+00:00")).timestamp() for fee in fees)
+        return int(balance), [int(each) for each in times]
+
+    async def has_run_since_the_export():
+        return (await scheduled_times())[1][-1] > moved_back
+
+    async def is_settled():
+        balance, times = await scheduled_times()
+        assert times == list(range(times[0], times[-1] + 1, FEE_INTERVAL_SECONDS)) and balance == -len(times), times
+        return True
+
+    await until(has_run_since_the_export, "the schedule to run in Temporal")
+    await client.get_schedule_handle(f"{name}-fees").pause()
+    await until(is_settled, "the fees to be paid")
+
+
+async def replay(application, task_queue, runs):
+    own = [run for run in runs if run.task_queue == task_queue]
+    assert own
+    for run in own:
+        await application.do("replay", run.id, run.run_id)

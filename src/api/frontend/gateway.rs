@@ -1,0 +1,280 @@
+//! Serves the calls of a namespace that is moving between Temporal and this cluster.
+//!
+//! # Contract
+//! The migration's phase decides whether a call runs here, is forwarded to Temporal, or waits for another phase; see
+//! [`route`]. A call that is forwarded or waits is first authorized, screened and counted against our limits. Temporal
+//! gets its bytes with the migration's credentials, never the caller's.
+//!
+//! Temporal's response reaches the caller only if it is certain to survive a cutover (`exchange.rs`). Otherwise the
+//! call runs again here, where its request id keeps it from taking effect twice.
+//!
+//! This works on encoded messages, so none of it is compiled per RPC. While no namespace is moving, a call costs one
+//! test of an empty set.
+
+mod connections;
+mod exchange;
+mod layout;
+pub(super) mod tokens;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::memory::CallMemory;
+use bristlecone_engine::metadata::NamespaceEntry;
+use bristlecone_machine::reply::{code, failed_precondition, plain};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::Phase;
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::workflowservice::v1 as api;
+use bytes::Bytes;
+use futures::FutureExt;
+use tokio::time::{Instant, sleep, sleep_until};
+
+pub(super) use self::connections::Connections;
+use self::exchange::Answer;
+use self::layout::{Kind, Layout};
+use super::admission::AdmittedCall;
+use super::long_poll::{self, Prepared};
+use super::rpcs::Rpc;
+use super::{Call, Frontend, Result, errors};
+use crate::auth::Caller;
+
+/// The pause before a long poll is forwarded again after a failure.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// A wait that its caller left no time for still gets this long to read.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+
+/// Where a call goes in the current phase.
+#[derive(Debug, PartialEq)]
+enum Route {
+    Here,
+    Temporal,
+    Queue,
+    Refuse(Rejection),
+}
+
+/// A call that has been admitted to a moving namespace.
+struct Passage {
+    frontend: Frontend,
+    rpc: &'static Rpc,
+    layout: &'static Layout,
+    call: Call,
+    memory: CallMemory,
+    namespace_id: String,
+    /// With all the ids that its repetitions must share.
+    request: Bytes,
+    /// For a long poll: when it ends, and the response that then makes its caller ask again.
+    pending: Option<(Instant, Bytes)>,
+}
+
+/// Returns the namespace of a call that must go through [`serve`], or `None` if the call simply runs here.
+pub(super) fn intercept(frontend: &Frontend, rpc: &Rpc, call: &Call, request: &[u8]) -> Option<Arc<NamespaceEntry>> {
+    let (layout, meta) = (Layout::of(rpc)?, frontend.meta());
+    let namespace = match layout.namespace(request) {
+        "" => {
+            let id = tokens::namespace_id(layout.token(request))?;
+            meta.moving_namespaces().find(|entry| remote_id(&entry.record) == id)?
+        }
+        name => meta.namespace(name)?,
+    };
+    // The console must be able to show the migration while Temporal is down.
+    let stays = call.unconfirmed_key.is_some() || (call.is_console() && rpc.name == "DescribeNamespace");
+    (!stays && route(&namespace.record, layout.kind, rpc.may_wait(), call) != Route::Here)
+        .then(|| Arc::clone(namespace))
+}
+
+/// Returns the encoded response of whichever side owns the namespace.
+///
+/// # Errors
+/// That side's rejection, or one of our admission. `UNAVAILABLE` if Temporal cannot be reached, or its response cannot
+/// be confirmed. `FAILED_PRECONDITION` for a call whose effect could not be moved.
+pub(super) async fn serve(
+    mut admitted: AdmittedCall,
+    namespace: Arc<NamespaceEntry>,
+    request: Bytes,
+) -> Result<Vec<u8>> {
+    let (rpc, mut frontend, mut call) = (admitted.rpc, admitted.frontend.clone(), admitted.call.clone());
+    let layout = Layout::of(rpc).ok_or_else(|| errors::unimplemented(rpc.name))?;
+    let mut request = layout.with_ids(request, &namespace.record.name, &frontend.new_id());
+    admitted.check_only(request.clone()).await?;
+
+    let mut is_long = rpc.may_wait();
+    let mut pending = None;
+    if layout.kind.is_poll() {
+        let longest =
+            Duration::from_millis(frontend.settings_of(&namespace.record.name).frontend.poll_ms.unsigned_abs());
+        pending = Some((call.poll_until()?.min(call.started + longest), Bytes::new()));
+    } else if let Some(prepared) = prepare(&frontend, rpc, &mut call, &request) {
+        let until = prepared.until.max(call.started + WAIT_MIN);
+        let response = if rpc.name == layout::HISTORY {
+            tokens::pending_page(&request, frontend.tokens())
+        } else {
+            prepared.pending
+        };
+        pending = response.filter(|_| until < call.hard_deadline()).map(|response| (until, response));
+        request = prepared.request;
+    } else if rpc.name == layout::HISTORY {
+        is_long = false;
+    }
+    if is_long && rpc.name == layout::HISTORY {
+        frontend = frontend.into_long_poll();
+    }
+    frontend.admit_to(&namespace)?;
+    let permit = is_long.then(|| frontend.acquire_wait_permit(&namespace.record.name)).transpose()?;
+
+    let (memory, namespace_id) = (admitted.memory(), namespace.record.id.clone());
+    let passage = Arc::new(Passage { frontend, rpc, layout, call, memory, namespace_id, request, pending });
+    let response = passage.pass(admitted.caller().filter(|_| is_long)).await?;
+    drop(permit);
+    match response {
+        Some(response) => Ok(response.into()),
+        None => admitted.handle_checked(passage.request.clone()).await,
+    }
+}
+
+impl Passage {
+    /// Forwards and queues the call until it has a response. Returns `None` once it must run here.
+    async fn pass(self: &Arc<Self>, waiter: Option<&Caller>) -> Result<Option<Bytes>> {
+        let (kind, may_wait) = (self.layout.kind, self.rpc.may_wait());
+        let mut ended = pin!(self.ended(waiter));
+        // Stale metadata must not cause a final rejection.
+        let mut is_current = false;
+        loop {
+            // Counted before the phase is read, so that a cutover that has changed the phase waits for this call.
+            let is_counted = kind.is_poll() || (kind.is_write() && !may_wait);
+            let counted =
+                is_counted.then(|| self.frontend.metadata().forwarded().begin(&self.namespace_id, kind.is_poll()));
+            let Some(namespace) = self.namespace() else { return Ok(None) };
+            let answer = match self.route(&namespace.record) {
+                Route::Here => return Ok(None),
+                Route::Refuse(rejection) if is_current => return Err(rejection),
+                Route::Refuse(_) => {
+                    drop(counted);
+                    self.frontend.metadata().catch_up().await?;
+                    is_current = true;
+                    continue;
+                }
+                Route::Queue => {
+                    drop(counted);
+                    count("queued");
+                    tokio::select! {
+                        () = self.wait_while(|namespace| self.route(namespace) == Route::Queue) => continue,
+                        outcome = &mut ended => return outcome,
+                    }
+                }
+                // A write or a poll is never abandoned, because its response may be all that reports its effect.
+                Route::Temporal if is_counted || !may_wait => self.exchange(namespace, counted).await,
+                Route::Temporal => tokio::select! {
+                    answer = self.exchange(namespace, None) => answer,
+                    outcome = &mut ended => return outcome,
+                },
+            };
+            let pause = match answer {
+                Answer::Final(Err(rejection)) if self.pending.is_some() && is_transient(&rejection) => RETRY_PAUSE,
+                Answer::Final(outcome) => return outcome.map(Some),
+                Answer::Again => Duration::ZERO,
+                Answer::Superseded => {
+                    count("repeated");
+                    return Ok(None);
+                }
+            };
+            tokio::select! {
+                biased;
+                outcome = &mut ended => return outcome,
+                () = sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Completes when the call must stop waiting, with what its caller gets then.
+    async fn ended(&self, waiter: Option<&Caller>) -> Result<Option<Bytes>> {
+        let never = || std::future::pending().boxed();
+        let expired = self.pending.as_ref().map_or_else(never, |(until, _)| sleep_until(*until).boxed());
+        let revoked = waiter.map_or_else(never, |caller| caller.revoked().boxed());
+        let rejection = tokio::select! {
+            () = expired => errors::deadline_exceeded(),
+            () = revoked => errors::credentials_changed(),
+            () = self.frontend.drained() => errors::stopping(),
+        };
+        self.pending.as_ref().map(|(_, response)| Some(response.clone())).ok_or(rejection)
+    }
+
+    /// Completes once the namespace is gone, or `condition` no longer holds for it.
+    async fn wait_while(&self, condition: impl Fn(&record::Namespace) -> bool) {
+        let mut view = self.frontend.metadata().watch();
+        while self.namespace().is_some_and(|namespace| condition(&namespace.record)) {
+            if view.changed().await.is_err() {
+                // The node is stopping.
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    fn namespace(&self) -> Option<Arc<NamespaceEntry>> {
+        self.frontend.meta().namespace_by_id(&self.namespace_id).filter(|entry| !entry.is_deleted()).cloned()
+    }
+
+    fn route(&self, namespace: &record::Namespace) -> Route {
+        route(namespace, self.layout.kind, self.rpc.may_wait(), &self.call)
+    }
+}
+
+fn route(namespace: &record::Namespace, kind: Kind, may_wait: bool, call: &Call) -> Route {
+    let (phase, name) = (namespace.migration_phase(), &namespace.name);
+    let is_paused = match kind {
+        // It could see a write whose mark the seal has refused.
+        Kind::Read => phase == Phase::Sealed,
+        Kind::ActivityPoll => phase.pauses_activities(),
+        Kind::Poll => phase.pauses_polls(),
+        Kind::Write | Kind::Unmovable => phase.pauses_clients(),
+        Kind::Report => phase.pauses_writes(),
+        Kind::Transient => false,
+    };
+    match &namespace.migration {
+        _ if is_paused => Route::Queue,
+        _ if phase == Phase::Restoring && kind.is_write() => {
+            // The CLI would retry `UNAVAILABLE` without showing the message.
+            let code = if call.is_cli() { code::FAILED_PRECONDITION } else { code::UNAVAILABLE };
+            Route::Refuse(plain(code, format!("namespace {name} is being restored, and accepts no writes yet")))
+        }
+        _ if kind == Kind::Unmovable && phase.is_importing() => Route::Refuse(failed_precondition(format!(
+            "namespace {name} is moving here from Temporal, and batch operations, standalone activities and standalone \
+             Nexus operations cannot move with it; start this one after the cutover"
+        ))),
+        _ if namespace.is_forwarded() => Route::Temporal,
+        Some(migration) if phase.is_remote() && (kind != Kind::Read || may_wait) => {
+            let (address, remote) = (migration.address(), &migration.remote_namespace);
+            Route::Refuse(failed_precondition(format!(
+                "namespace {name} has moved to Temporal at {address}, where its name is {remote}; connect there"
+            )))
+        }
+        Some(_) | None => Route::Here,
+    }
+}
+
+/// Prepares a wait that has a pending response. The others are forwarded with their whole deadline.
+fn prepare(frontend: &Frontend, rpc: &Rpc, call: &mut Call, request: &[u8]) -> Option<Prepared> {
+    let prepare = match rpc.name {
+        layout::HISTORY => long_poll::prepare::<api::GetWorkflowExecutionHistoryRequest>,
+        layout::UPDATE => long_poll::prepare::<api::UpdateWorkflowExecutionRequest>,
+        "PollWorkflowExecutionUpdate" => long_poll::prepare::<api::PollWorkflowExecutionUpdateRequest>,
+        "ExecuteMultiOperation" => long_poll::prepare::<api::ExecuteMultiOperationRequest>,
+        _ => return None,
+    };
+    prepare(frontend, call, request)
+}
+
+/// Returns the id that Temporal has for the namespace.
+fn remote_id(namespace: &record::Namespace) -> &str {
+    let id = namespace.migration.as_ref().map_or("", |migration| &migration.remote_namespace_id);
+    if id.is_empty() { &namespace.id } else { id }
+}
+
+fn is_transient(rejection: &Rejection) -> bool {
+    matches!(rejection.code, code::UNAVAILABLE | code::DEADLINE_EXCEEDED)
+}
+
+fn count(event: &'static str) {
+    metrics::counter!("migration_gateway_calls", "event" => event).increment(1);
+}

@@ -1,0 +1,294 @@
+//! One call to Temporal, and the confirmation of its response.
+//!
+//! # Contract
+//! | After Temporal has responded to | The response stands once |
+//! | --- | --- |
+//! | A write of an entity, or a poll with a task, during an import | The entity's shard has committed a mark |
+//! | Any other read or write | A read barrier shows that Temporal still owns the namespace, which is not sealed |
+//!
+//! A failure is confirmed too: it may hide an effect, or reveal one. While the namespace is sealed, the response waits
+//! for the outcome of the cutover. So a node with stale metadata can forward a call, but never acknowledge it.
+//!
+//! An exchange is a task of its own, so that a write is marked even if its caller has gone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::memory;
+use bristlecone_engine::metadata::{ForwardedCall, NamespaceEntry};
+use bristlecone_machine::reply::{self, code, plain};
+use bristlecone_migrate::temporal;
+use bristlecone_proto::entity::{AddMark, Rejection};
+use bristlecone_proto::google::rpc;
+use bristlecone_proto::migration::Phase;
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
+use bristlecone_proto::temporal::api::update::v1::WaitPolicy;
+use bristlecone_proto::temporal::api::workflowservice::v1 as api;
+use bytes::Bytes;
+use prost::Message;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+
+use super::layout::{self, Kind, Subject};
+use super::{Passage, count, remote_id, tokens};
+use crate::frontend::{Result, check, entity_id, errors};
+
+/// The timeout of a forwarded poll, which Temporal ends a second earlier. It rejects one below two seconds. A cutover
+/// waits for these polls, because canceling one could lose a task that has just been started for it.
+const POLL_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// Temporal ends a poll sooner than this only if it means to, such as for a worker that shuts down.
+const POLL_TIME_MIN: Duration = Duration::from_millis(500);
+/// The least time that a mark gets, even after the caller's deadline.
+const CONFIRM_TIME_MIN: Duration = Duration::from_secs(10);
+/// The pause before a refused mark is tried again. The shard's metadata may be behind this node's, or ahead of it.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
+/// How long a deletion waits to take effect in Temporal, and how often it checks.
+const DELETION_WAIT_MAX: Duration = Duration::from_secs(3);
+const DELETION_PAUSE: Duration = Duration::from_millis(100);
+
+/// The result of an exchange.
+pub enum Answer {
+    /// What the caller gets.
+    Final(Result<Bytes>),
+    /// A poll or a wait has nothing to report yet.
+    Again,
+    /// This cluster has taken over the namespace, perhaps without the call's effect.
+    Superseded,
+}
+
+impl Passage {
+    /// Forwards the call once. Dropping the future cancels a poll or a wait, but not a write or its mark.
+    pub(super) async fn exchange(
+        self: &Arc<Self>,
+        namespace: Arc<NamespaceEntry>,
+        counted: Option<ForwardedCall>,
+    ) -> Answer {
+        let (passage, (mut sender, receiver)) = (Arc::clone(self), oneshot::channel());
+        self.frontend.tasks().spawn_request(memory::within(Some(self.memory.clone()), async move {
+            let answer = passage.ask(&namespace.record, counted, &mut sender).await;
+            drop(sender.send(answer.unwrap_or_else(|rejection| Answer::Final(Err(rejection)))));
+        }));
+        receiver.await.unwrap_or_else(|_| Answer::Final(Err(errors::stopping())))
+    }
+
+    async fn ask(
+        &self,
+        namespace: &record::Namespace,
+        counted: Option<ForwardedCall>,
+        caller: &mut oneshot::Sender<Answer>,
+    ) -> Result<Answer> {
+        let (kind, sent) = (self.layout.kind, Instant::now());
+        if self.frontend.meta().is_clone() {
+            return Err(reply::failed_precondition("this cluster is a clone, so it forwards no calls to Temporal"));
+        }
+        if let Some(hold) = self.frontend.meta().hold() {
+            return Err(Rejection { code: code::UNAVAILABLE, ..hold.rejection() });
+        }
+        if let Err(rejection) = self.check_token(namespace) {
+            // This node may not know yet that the cluster has taken over, and has issued the token since.
+            return if self.confirm(Subject::default(), counted).await? {
+                Err(rejection)
+            } else {
+                Ok(Answer::Superseded)
+            };
+        }
+        let (connection, call) = (self.frontend.connection_to_temporal(namespace)?, self.outgoing(namespace));
+        self.note(&self.layout.subject(&self.request, &[]))?;
+        count("forwarded");
+        let is_cancelable = self.rpc.may_wait();
+        let outcome = tokio::select! {
+            biased;
+            outcome = connection.call(call) => Some(outcome.map_err(|status| rejection(&status))),
+            () = caller.closed(), if is_cancelable => None,
+            () = self.wait_while(is_open_at_temporal), if is_cancelable && !kind.is_poll() => None,
+        };
+        let response = outcome.as_ref().and_then(|outcome| outcome.as_deref().ok()).unwrap_or_default();
+        let charged = memory::charge_response(response.len());
+        let subject = self.layout.subject(&self.request, response);
+        if kind.is_poll() && !self.layout.has_task(response) {
+            let has_time = self.pending.as_ref().is_some_and(|(until, _)| Instant::now() + POLL_TIMEOUT < *until);
+            return Ok(match outcome {
+                Some(Ok(_)) if has_time && sent.elapsed() >= POLL_TIME_MIN => Answer::Again,
+                Some(Err(rejection)) if rejection.message == errors::deadline_too_short().message => {
+                    Answer::Final(Ok(Bytes::new()))
+                }
+                outcome => outcome.map_or(Answer::Again, Answer::Final),
+            });
+        }
+        if self.rpc.name == "DeleteWorkflowExecution" && matches!(outcome, Some(Ok(_))) {
+            self.await_deletion(temporal::Client::new(connection, &namespace.name)).await;
+        }
+        let needs_confirming = kind != Kind::Transient && (outcome.is_some() || kind.is_write());
+        if needs_confirming && !self.confirm(subject, counted).await? {
+            let is_imported = kind == Kind::ActivityPoll && self.is_started_here(namespace, response).await?;
+            if !is_imported {
+                return Ok(Answer::Superseded);
+            }
+        }
+        charged?;
+        Ok(outcome.map_or(Answer::Again, Answer::Final))
+    }
+
+    /// Checks that a task token is Temporal's, and of this namespace. The migration's credentials may be valid in
+    /// others too, and Temporal's own check can be turned off.
+    fn check_token(&self, namespace: &record::Namespace) -> Result<()> {
+        let token = self.layout.token(&self.request);
+        if !token.is_empty() && tokens::namespace_id(token) != Some(remote_id(namespace)) {
+            let is_old = self.frontend.is_own_task_token(token);
+            let gone = || reply::not_found("the task was started before the namespace moved, and no longer exists");
+            return Err(if is_old { gone() } else { errors::bad_task_token() });
+        }
+        Ok(())
+    }
+
+    /// Returns the call that Temporal gets.
+    fn outgoing(&self, namespace: &record::Namespace) -> temporal::Call {
+        let request = match self.rpc.name {
+            layout::HISTORY => tokens::history_for_temporal(&self.request, self.frontend.tokens()),
+            layout::UPDATE if self.call.is_sdk() => Some(until_accepted(&self.request)),
+            _ if namespace.migration_phase().pauses_polls() => Some(self.layout.without_eager_task(&self.request)),
+            _ => None,
+        };
+        let mut metadata = MetadataMap::new();
+        for (name, value) in [
+            ("temporal-namespace", namespace.name.as_str()),
+            ("client-name", self.call.client_name.as_str()),
+            ("client-version", self.call.client_version.as_str()),
+            ("supported-features", if self.call.follows_runs { "follows-next-run-id" } else { "" }),
+        ] {
+            if let Some(value) = value.parse().ok().filter(|_| !value.is_empty()) {
+                metadata.insert(name, value);
+            }
+        }
+        let left = self.deadline().saturating_duration_since(Instant::now());
+        temporal::Call {
+            path: self.rpc.method().path(),
+            metadata,
+            request: request.unwrap_or_else(|| self.request.clone()),
+            timeout: if self.layout.kind.is_poll() { left.min(POLL_TIMEOUT) } else { left },
+        }
+    }
+
+    /// Checks that an entity can be marked, and notes that this client does not write to it behind our back.
+    fn note(&self, subject: &Subject) -> Result<()> {
+        if !subject.encoded_id.is_empty() {
+            check::workflow_id(&subject.encoded_id, &self.frontend.settings().core)?;
+            let identity = self.layout.identity(&self.request);
+            self.frontend.metadata().forwarded().note(&self.namespace_id, &subject.encoded_id, identity);
+        }
+        Ok(())
+    }
+
+    /// Temporal deletes a run in the background. If the run were marked before that, it would be copied again.
+    async fn await_deletion(&self, client: temporal::Client) {
+        let Ok(request) = api::DeleteWorkflowExecutionRequest::decode(self.request.clone()) else { return };
+        let describe = api::DescribeWorkflowExecutionRequest {
+            namespace: request.namespace,
+            execution: request.workflow_execution,
+        };
+        let gone = async {
+            while client.raw(temporal::WORKFLOW_SERVICE, "DescribeWorkflowExecution", &describe).await.is_ok() {
+                sleep(DELETION_PAUSE).await;
+            }
+        };
+        // If it takes longer, the next sweep finds the run missing.
+        drop(timeout(DELETION_WAIT_MAX, gone).await);
+    }
+
+    /// Returns whether Temporal's response stands. If not, this cluster has taken over.
+    async fn confirm(&self, subject: Subject, mut counted: Option<ForwardedCall>) -> Result<bool> {
+        let deadline = self.deadline().max(Instant::now() + CONFIRM_TIME_MIN);
+        let needs_mark = |phase: Phase| phase.is_importing() && !subject.encoded_id.is_empty();
+        let confirming = async {
+            let mut is_current = false;
+            loop {
+                let Some(namespace) = self.namespace().filter(|entry| entry.record.is_forwarded()) else {
+                    return Ok(false);
+                };
+                match namespace.record.migration_phase() {
+                    Phase::Sealed => {
+                        counted = None;
+                        self.wait_while(|namespace| namespace.migration_phase() == Phase::Sealed).await;
+                    }
+                    phase if needs_mark(phase) => {
+                        let entity = entity_id(&namespace.record, &subject.encoded_id);
+                        let mark = AddMark { run_ids: subject.run_ids.clone(), is_from_gateway: true };
+                        if self.frontend.router().add_mark(&entity, mark, deadline).await? {
+                            return Ok(true);
+                        }
+                        sleep(REFUSAL_PAUSE).await;
+                    }
+                    _ if is_current => return Ok(true),
+                    _ => {
+                        self.frontend.metadata().catch_up().await?;
+                        is_current = true;
+                    }
+                }
+            }
+        };
+        let confirmed: Result<bool> =
+            timeout_at(deadline, confirming).await.unwrap_or_else(|_| Err(errors::deadline_exceeded()));
+        drop(counted);
+        // Whatever the reason, the call may have taken effect, so its caller must not take this for a refusal.
+        confirmed.map_err(|rejection| unconfirmed(&rejection.message))
+    }
+
+    /// Returns whether the attempt that Temporal started for a poll was imported as started.
+    async fn is_started_here(&self, namespace: &record::Namespace, response: &[u8]) -> Result<bool> {
+        let Ok(task) = api::PollActivityTaskQueueResponse::decode(response) else { return Ok(false) };
+        let execution = task.workflow_execution.unwrap_or_default();
+        let entity = entity_id(namespace, &execution.workflow_id);
+        let describe =
+            api::DescribeWorkflowExecutionRequest { namespace: namespace.name.clone(), execution: Some(execution) };
+        match self.frontend.router().call(&entity, describe, self.deadline()).await {
+            Ok(run) => Ok(run.pending_activities.iter().any(|pending| {
+                (&pending.activity_id, pending.attempt, pending.last_started_time)
+                    == (&task.activity_id, task.attempt, task.started_time)
+            })),
+            Err(rejection) if rejection.code == code::NOT_FOUND => Ok(false),
+            Err(rejection) => Err(rejection),
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        if self.rpc.may_wait() { self.call.hard_deadline() } else { self.call.work_deadline() }
+    }
+}
+
+fn is_open_at_temporal(namespace: &record::Namespace) -> bool {
+    namespace.is_forwarded() && namespace.migration_phase() != Phase::Sealed
+}
+
+/// Makes an update return once it is accepted, after which its SDK polls that run for the outcome. If its wait were
+/// interrupted instead, the SDK would send it again, perhaps to the next run.
+fn until_accepted(request: &[u8]) -> Bytes {
+    let wait_policy = Some(WaitPolicy { lifecycle_stage: Stage::Accepted.into() });
+    let change = api::UpdateWorkflowExecutionRequest { wait_policy, ..Default::default() };
+    [request, change.encode_to_vec().as_slice()].concat().into()
+}
+
+fn rejection(status: &Status) -> Rejection {
+    match status.code() {
+        // These are about our credentials. A worker would take them to be about its own, and stop.
+        Code::Unauthenticated => bad_credentials(),
+        Code::PermissionDenied if status.message() == "Request unauthorized." => bad_credentials(),
+        Code::Cancelled => plain(code::UNAVAILABLE, "Temporal canceled the call"),
+        code => Rejection {
+            code: code.into(),
+            message: status.message().to_owned(),
+            detail: rpc::Status::decode(status.details()).ok().and_then(|status| status.details.into_iter().next()),
+        },
+    }
+}
+
+fn bad_credentials() -> Rejection {
+    plain(code::UNAVAILABLE, "Temporal, to which this namespace is forwarded, rejects the credentials of the migration")
+}
+
+fn unconfirmed(reason: &str) -> Rejection {
+    let text = format!("the call was forwarded to Temporal, but this cluster could not record that: {reason}");
+    plain(code::UNAVAILABLE, text)
+}

@@ -1,0 +1,280 @@
+//! Finds the fields that the gateway needs in encoded messages, by their names in the API's descriptors.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use bristlecone_base::memory::next_field;
+use bristlecone_base::proto_json;
+use bristlecone_proto::EntityKind;
+use bytes::Bytes;
+use prost::encoding::{self, WireType, encode_key, encode_varint};
+use prost_reflect::MessageDescriptor;
+
+use super::tokens::TaskToken;
+use crate::frontend::rpcs::{self, Action, Rpc, WhileHeld};
+
+pub const HISTORY: &str = "GetWorkflowExecutionHistory";
+pub const UPDATE: &str = "UpdateWorkflowExecution";
+
+// The places where messages have each value. A message uses the first that it has.
+const WORKFLOW_ID: &[&str] = &[
+    "workflow_id",
+    "workflow_execution.workflow_id",
+    "execution.workflow_id",
+    "operations.start_workflow.workflow_id",
+];
+const RUN_ID: &[&str] = &[
+    "run_id",
+    "workflow_execution.run_id",
+    "execution.run_id",
+    "update_ref.workflow_execution.run_id",
+    "responses.start_workflow.run_id",
+];
+const IDENTITY: &[&str] = &["identity", "request.meta.identity", "operations.start_workflow.identity"];
+
+static LAYOUTS: LazyLock<HashMap<&'static str, Layout>> =
+    LazyLock::new(|| rpcs::all().filter_map(|rpc| Some((rpc.name, Layout::new(rpc)?))).collect());
+
+/// What a call does, which decides the phases in which it waits, and how its response is confirmed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Read,
+    /// A poll for a workflow task or a Nexus task.
+    Poll,
+    ActivityPoll,
+    /// A client changes a workflow, a schedule or a setting.
+    Write,
+    /// A worker reports on a task.
+    Report,
+    /// Starts something that a migration cannot move.
+    Unmovable,
+    /// Changes nothing that a migration moves.
+    Transient,
+}
+
+/// The fields of one RPC's messages.
+#[derive(Debug)]
+pub struct Layout {
+    pub kind: Kind,
+    namespace: Path,
+    token: Path,
+    request_id: Path,
+    identity: Path,
+    schedule_id: Path,
+    /// The workflow id and the run id.
+    requested: (Path, Path),
+    returned: (Path, Path),
+    returned_token: Path,
+    /// The flag that asks for a workflow task in the response, and the one with which a worker depends on that.
+    eager: (Path, Path),
+}
+
+/// The numbers of a field and of the fields that enclose it, outermost first. Empty if the message has no such field.
+#[derive(Debug)]
+struct Path(Vec<u32>);
+
+/// The entity that a call has acted on. Its id is empty if there is none.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Subject {
+    pub encoded_id: String,
+    pub run_ids: Vec<String>,
+}
+
+impl Kind {
+    pub fn is_poll(self) -> bool {
+        matches!(self, Self::Poll | Self::ActivityPoll)
+    }
+
+    pub fn is_write(self) -> bool {
+        matches!(self, Self::Write | Self::Report | Self::Unmovable)
+    }
+
+    /// Returns `None` for an RPC that is always served here.
+    fn of(rpc: &Rpc) -> Option<Self> {
+        Some(match rpc.name {
+            _ if matches!(rpc.action, Action::Reject(_)) => return None,
+            "RegisterNamespace" | "DeprecateNamespace" | "DeleteNamespace" | "SoftDeleteNamespace" => return None,
+            "RestoreNamespace" | "DescribeNamespaceRestore" => return None,
+            "PollWorkflowTaskQueue" | "PollNexusTaskQueue" => Self::Poll,
+            "PollActivityTaskQueue" => Self::ActivityPoll,
+            "StartBatchOperation" | "StartActivityExecution" | "StartNexusOperationExecution" => Self::Unmovable,
+            "RespondQueryTaskCompleted" | "RespondNexusTaskCompleted" | "RespondNexusTaskFailed" => Self::Transient,
+            "ResetStickyTaskQueue" | "ShutdownWorker" | "RecordWorkerHeartbeat" => Self::Transient,
+            _ if rpc.requirement.is_read() => Self::Read,
+            _ if rpc.while_held == WhileHeld::Waits => Self::Report,
+            _ => Self::Write,
+        })
+    }
+}
+
+impl Layout {
+    /// Returns `None` for an RPC that is always served here.
+    pub fn of(rpc: &Rpc) -> Option<&'static Self> {
+        LAYOUTS.get(rpc.name)
+    }
+
+    fn new(rpc: &Rpc) -> Option<Self> {
+        let service = proto_json::pool().get_service_by_name(rpc.service)?;
+        let method = service.methods().find(|method| method.name() == rpc.name)?;
+        let (request, response) = (method.input(), method.output());
+        let field = |name: &str| Path::new(&request, &[name]);
+        let layout = Self {
+            kind: Kind::of(rpc)?,
+            namespace: field("namespace"),
+            token: field("task_token"),
+            request_id: field("request_id"),
+            identity: Path::new(&request, IDENTITY),
+            schedule_id: field("schedule_id"),
+            requested: (Path::new(&request, WORKFLOW_ID), Path::new(&request, RUN_ID)),
+            returned: (Path::new(&response, WORKFLOW_ID), Path::new(&response, RUN_ID)),
+            returned_token: Path::new(&response, &["task_token"]),
+            eager: (
+                Path::new(&request, &["request_eager_execution", "return_new_workflow_task"]),
+                field("force_create_new_workflow_task"),
+            ),
+        };
+        (!layout.namespace.0.is_empty()).then_some(layout)
+    }
+
+    pub fn namespace<'a>(&self, request: &'a [u8]) -> &'a str {
+        self.namespace.text(request)
+    }
+
+    pub fn token<'a>(&self, request: &'a [u8]) -> &'a [u8] {
+        self.token.bytes(request)
+    }
+
+    pub fn identity<'a>(&self, request: &'a [u8]) -> &'a str {
+        self.identity.text(request)
+    }
+
+    /// Returns whether the response to a poll has a task.
+    pub fn has_task(&self, response: &[u8]) -> bool {
+        !self.returned_token.bytes(response).is_empty()
+    }
+
+    /// Returns what a write or a poll has acted on. `response` is empty if there is none.
+    pub fn subject(&self, request: &[u8], response: &[u8]) -> Subject {
+        let task = TaskToken::parse(self.token(request)).unwrap_or_default();
+        let encoded_id = match self.schedule_id.text(request) {
+            _ if self.kind.is_poll() => self.returned.0.text(response).to_owned(),
+            _ if !self.kind.is_write() => return Subject::default(),
+            _ if !self.token.0.is_empty() => task.workflow_id,
+            "" => self.requested.0.text(request).to_owned(),
+            schedule_id => EntityKind::Schedule.encode(schedule_id),
+        };
+        let mut run_ids =
+            vec![task.run_id, self.requested.1.text(request).to_owned(), self.returned.1.text(response).to_owned()];
+        run_ids.retain(|id| uuid::Uuid::try_parse(id).is_ok());
+        run_ids.dedup();
+        Subject { encoded_id, run_ids }
+    }
+
+    /// Fills in the namespace, which a request with a task token may omit, and the id of a write that has none.
+    pub fn with_ids(&self, mut request: Bytes, namespace: &str, request_id: &str) -> Bytes {
+        for (path, value, is_needed) in
+            [(&self.namespace, namespace, true), (&self.request_id, request_id, self.kind.is_write())]
+        {
+            if let Some(&number) = path.0.first().filter(|_| is_needed && path.bytes(&request).is_empty()) {
+                let mut longer = Vec::from(request);
+                encoding::string::encode(number, &value.to_owned(), &mut longer);
+                request = longer.into();
+            }
+        }
+        request
+    }
+
+    /// Returns the request without its wish for a workflow task in the response, unless its worker depends on that.
+    pub fn without_eager_task(&self, request: &Bytes) -> Bytes {
+        let (wish, need) = &self.eager;
+        let Some(&number) = wish.0.first().filter(|_| wish.is_set(request) && !need.is_set(request)) else {
+            return request.clone();
+        };
+        // The last occurrence of a field counts.
+        let mut longer = request.to_vec();
+        encode_key(number, WireType::Varint, &mut longer);
+        encode_varint(0, &mut longer);
+        longer.into()
+    }
+}
+
+impl Path {
+    fn new(message: &MessageDescriptor, candidates: &[&str]) -> Self {
+        let resolve = |names: &&str| {
+            let mut message = Some(message.clone());
+            let number = |name| {
+                let field = message.take()?.get_field_by_name(name)?;
+                message = field.kind().as_message().cloned();
+                Some(field.number())
+            };
+            names.split('.').map(number).collect::<Option<Vec<u32>>>()
+        };
+        Self(candidates.iter().find_map(resolve).unwrap_or_default())
+    }
+
+    fn text<'a>(&self, message: &'a [u8]) -> &'a str {
+        str::from_utf8(self.bytes(message)).unwrap_or_default()
+    }
+
+    fn bytes<'a>(&self, message: &'a [u8]) -> &'a [u8] {
+        find(message, &self.0).unwrap_or_default()
+    }
+
+    fn is_set(&self, message: &[u8]) -> bool {
+        find(message, &self.0).is_some()
+    }
+}
+
+/// Returns the content of a field's last occurrence, as a decoder would. That of a number is empty. Returns `None` if
+/// the field is absent or the message is malformed.
+pub fn find<'a>(mut message: &'a [u8], path: &[u32]) -> Option<&'a [u8]> {
+    let (wanted, inner) = path.split_first()?;
+    let mut found = None;
+    while !message.is_empty() {
+        let (number, content) = next_field(&mut message)?;
+        if number == *wanted {
+            let content = content.unwrap_or_default();
+            found = if inner.is_empty() { Some(content) } else { find(content, inner).or(found) };
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::temporal::api::workflowservice::v1::SignalWorkflowExecutionRequest;
+    use prost::Message;
+
+    use super::*;
+
+    /// A write that names no entity gets no mark, so it must change only what a cutover reads again in any case.
+    #[test]
+    fn only_settings_and_what_cannot_move_are_written_without_a_subject() {
+        let has_none = |it: &Layout| [&it.token, &it.schedule_id, &it.requested.0].iter().all(|path| path.0.is_empty());
+        let known = [
+            "Namespace",
+            "SearchAttributes",
+            "Rule",
+            "Deployment",
+            "QueueConfig",
+            "Batch",
+            "ActivityExecution",
+            "Nexus",
+        ];
+        for (name, _) in LAYOUTS.iter().filter(|(_, layout)| layout.kind.is_write() && has_none(layout)) {
+            assert!(known.iter().any(|part| name.contains(part)), "{name} would not be marked");
+        }
+    }
+
+    #[test]
+    fn a_repeated_field_has_the_value_that_a_decoder_sees() {
+        let named = |namespace: &str| {
+            SignalWorkflowExecutionRequest { namespace: namespace.into(), ..Default::default() }.encode_to_vec()
+        };
+        let (layout, request) = (&LAYOUTS["SignalWorkflowExecution"], [named("first"), named("last")].concat());
+        assert_eq!(layout.namespace(&request), "last");
+        assert_eq!(layout.namespace(&request[..request.len() - 1]), "");
+        let filled = SignalWorkflowExecutionRequest::decode(layout.with_ids(request.into(), "other", "id")).unwrap();
+        assert_eq!((filled.namespace.as_str(), filled.request_id.as_str()), ("last", "id"));
+    }
+}
