@@ -4,6 +4,7 @@ use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::{AllocateNode, MetaReply, RenameNamespace, SetMemberState, UpdateQueueConfig, meta_call};
 use bristlecone_proto::record;
 use bristlecone_proto::record::member::State;
@@ -17,7 +18,8 @@ use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
 use super::{
-    api_keys, backup, concurrency, deployments, endpoints, feature_level, hold, peer_credentials, rules, size,
+    api_keys, backup, concurrency, deployments, endpoints, feature_level, hold, migration, peer_credentials, rules,
+    size,
 };
 
 /// Maximum number of members in a cluster, not counting removed ones.
@@ -49,7 +51,8 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::UndeleteNamespace(id) => {
             reply.namespace = Some(undelete_namespace(view, &mut rows, &id, now)?);
         }
-        meta_call::Kind::RemoveNamespace(id) => remove_namespace(view, &mut rows, &id)?,
+        meta_call::Kind::RemoveNamespace(id) => remove_namespace(view, &mut rows, &id, now)?,
+        meta_call::Kind::Migration(change) => reply.namespace = Some(migration::change(view, &mut rows, *change, now)?),
         meta_call::Kind::ReadBarrier(_) => {}
         meta_call::Kind::BeginSplit(shard) => super::splits::begin(view, &mut rows, &shard)?,
         meta_call::Kind::FinishSplit(shard) => super::splits::finish(view, &mut rows, &shard)?,
@@ -187,10 +190,10 @@ pub fn bootstrap_rows(cluster: &record::Cluster, first: &record::Member, shards:
 }
 
 /// Creates a namespace if its version is 0. Otherwise replaces it, provided that the stored version is the same.
-fn put_namespace(
+pub(super) fn put_namespace(
     view: &MetaView,
     rows: &mut BatchBuilder,
-    namespace: record::Namespace,
+    mut namespace: record::Namespace,
 ) -> Result<record::Namespace, Rejection> {
     if namespace.version == 0 && view.namespace(&namespace.name).is_some() {
         let detail = NamespaceAlreadyExistsFailure {};
@@ -215,7 +218,7 @@ fn put_namespace(
         Some(known) if known.record.name != namespace.name => {
             return Err(reply::invalid_argument("an update cannot rename a namespace"));
         }
-        Some(_) => {}
+        Some(known) => migration::keep(&known.record, &mut namespace)?,
     }
     Ok(put_next_version(rows, namespace))
 }
@@ -275,7 +278,7 @@ pub(super) fn known_namespace(view: &MetaView, id: &str) -> Result<record::Names
 }
 
 /// Writes the next version of a namespace under `name`, unless another namespace has that name.
-fn put_named(
+pub(super) fn put_named(
     view: &MetaView,
     rows: &mut BatchBuilder,
     mut namespace: record::Namespace,
@@ -292,17 +295,22 @@ fn put_named(
 }
 
 /// Removes the record of a deleted namespace whose data is gone. Idempotent. If the namespace has very many worker
-/// deployments, a call removes only some of them, and keeps the record.
-fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<(), Rejection> {
+/// deployments, a call removes only some of them, and keeps the record. An aborted migration's record is kept too.
+fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: UnixNanos) -> Result<(), Rejection> {
     let Some(known) = view.namespace_by_id(id) else { return Ok(()) };
-    if known.record.state() != NamespaceState::Deleted {
+    let is_deleted = known.record.state() == NamespaceState::Deleted;
+    if !is_deleted && known.record.migration_phase() != Phase::Discarding {
         return Err(reply::failed_precondition("only a deleted namespace can be removed"));
     }
     if !deployments::remove_some(view, rows, id) {
         return Ok(());
     }
-    rows.delete(&Key::NamespaceName { name: known.record.name.as_str().into() }.encode(META_SLOT));
-    rows.delete(&Key::Namespace { namespace: Id::new(id) }.encode(META_SLOT));
+    if is_deleted {
+        rows.delete(&Key::NamespaceName { name: known.record.name.as_str().into() }.encode(META_SLOT));
+        rows.delete(&Key::Namespace { namespace: Id::new(id) }.encode(META_SLOT));
+    } else {
+        migration::discarded(rows, known.record.clone(), now);
+    }
     concurrency::remove_namespace(view, rows, id);
     // Delete the namespace's queue configurations too. They would be unreachable, but still count toward the limit.
     for (_, kind, queue) in view.queue_configs().keys().filter(|(namespace, ..)| namespace == id) {

@@ -62,6 +62,7 @@ pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejecti
             | Kind::DeleteEndpoint(_)
             | Kind::SetEndpointCallers(_)
             | Kind::ChangeTokenKey(_)
+            | Kind::Migration(_)
     );
     if is_restored && view.hold() == Some(HoldKind::ReadOnly) {
         // These calls come from operators, whose tools show the message only if it is final.

@@ -13,8 +13,10 @@ mod deletions;
 pub mod deployments;
 pub mod endpoints;
 pub mod feature_level;
+mod forwarded;
 pub mod hold;
 pub mod locality;
+pub mod migration;
 mod namespaces;
 pub mod peer_credentials;
 pub mod placement;
@@ -27,6 +29,7 @@ pub mod token_keys;
 mod view;
 
 pub use deployments::QueueRouting;
+pub use forwarded::{Forwarded, ForwardedCall};
 pub use namespaces::FrozenNamespaces;
 pub use service::{META_GROUP, Meta, MetaActor, MetaObserver};
 pub use view::{MetaView, NamespaceEntry, QueueConfigs, node_label};

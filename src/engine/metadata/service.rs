@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::decide::decide;
 use super::deletions::Deletions;
+use super::forwarded::Forwarded;
 use super::view::MetaView;
 
 /// The meta group's id in every cluster.
@@ -101,6 +102,7 @@ pub struct Meta {
     barriers: Arc<Barriers>,
     lost_quorums: LostQuorums,
     deletions: Deletions,
+    forwarded: Forwarded,
 }
 
 /// Lets concurrent callers share read barriers, so that a node has at most one in flight.
@@ -148,8 +150,8 @@ impl Meta {
         let deletions = Deletions::new(view.clone());
         let actor =
             MetaActor { group: group.clone(), view: view.clone(), clock, mailbox, deletions: deletions.clone() };
-        let (barriers, lost_quorums) = (Arc::default(), LostQuorums::default());
-        (Self { me, view, group, peers, mailbox: sender, barriers, lost_quorums, deletions }, actor)
+        let (barriers, lost_quorums, forwarded) = (Arc::default(), LostQuorums::default(), Forwarded::new());
+        (Self { me, view, group, peers, mailbox: sender, barriers, lost_quorums, deletions, forwarded }, actor)
     }
 
     /// Returns this node's current view, which may be stale; see [`Meta::catch_up`].
@@ -165,6 +167,11 @@ impl Meta {
     /// Returns the handle with which a call can wait for the deletion of a namespace.
     pub fn deletions(&self) -> &Deletions {
         &self.deletions
+    }
+
+    /// Returns the calls that this node forwards to Temporal.
+    pub fn forwarded(&self) -> &Forwarded {
+        &self.forwarded
     }
 
     /// Returns the groups, shards included, that have lost their quorum.

@@ -4,6 +4,7 @@ use bristlecone_base::memory::weigh;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::MetaReply;
+use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use prost::Message;
 
@@ -25,10 +26,17 @@ const ORDINARY_BYTES: usize = 4 << 10;
 pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -> Result<(), Rejection> {
     // How much a deleted namespace may grow, to cover its new version, state and name.
     const SLACK_BYTES: usize = 256;
+    // How much the length of an embedded message may grow.
+    const LENGTH_BYTES: usize = 2;
     let (what, weight) = match changed {
         MetaReply { namespace: Some(namespace), .. } => {
             let before = view.namespace_by_id(&namespace.id).map_or(0, |known| known.record.encoded_len());
             let is_deleted = matches!(namespace.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted);
+            // A migration must be able to end. Its own record has limits.
+            let of_migration = |it: &Namespace| it.migration.as_ref().map_or(0, |it| it.encoded_len());
+            let migration_before = view.namespace_by_id(&namespace.id).map_or(0, |known| of_migration(&known.record));
+            let before = before + of_migration(namespace).saturating_sub(migration_before);
+            let before = before + if namespace.migration.is_some() { LENGTH_BYTES } else { 0 };
             if namespace.encoded_len() <= before + if is_deleted { SLACK_BYTES + 2 * namespace.name.len() } else { 0 } {
                 return Ok(());
             }

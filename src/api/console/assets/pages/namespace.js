@@ -5,6 +5,7 @@ import { h, replace } from '../lib/dom.js';
 import { enumName, formatBytes, formatCount } from '../lib/format.js';
 import { href } from '../lib/router.js';
 import { badge, card, idText, keyValues, live, pageHeader, table } from '../lib/ui.js';
+import { loadMigration, migrationCard } from './migration.js';
 import { stateBadge } from './namespaces.js';
 import { isRetentionKey, retentionButton, retentionRows } from './retention.js';
 
@@ -20,14 +21,17 @@ export function render(root, { params: { namespace }, signal }) {
   }), body);
   const call = (method) => rpc(method, { namespace }, { signal });
   // Usage is not counted until an upgrade is finalized.
-  const load = () => Promise.all(
-    [call('DescribeNamespace'), call('ListSearchAttributes'), call('DescribeUsage').catch(() => null)]);
+  const load = () => Promise.all([
+    call('DescribeNamespace'), call('ListSearchAttributes'), call('DescribeUsage').catch(() => null),
+    loadMigration(namespace, signal),
+  ]);
   live(body, { load, view, ms: REFRESH_MS, signal });
 }
 
-function view([{ namespaceInfo: info, config = {} }, attributes, usage], refresh) {
+function view([{ namespaceInfo: info, config = {} }, attributes, usage, migration], refresh) {
   const data = Object.entries(info.data ?? {}).filter(([key]) => !isRetentionKey(key)).sort();
   return [
+    migration && migrationCard(migration, refresh),
     h('div', { class: 'columns' },
       card({ title: 'Summary' }, keyValues([
         ['State', stateBadge(info)],

@@ -1,0 +1,250 @@
+"""`migrate start`, `status`, `verify`, `cutover` and `abort` against a real Temporal."""
+
+import asyncio
+import json
+import shutil
+from datetime import timedelta
+
+import pytest
+from playwright.async_api import async_playwright, expect
+from temporalio import workflow
+from temporalio.client import (
+    Schedule,
+    ScheduleActionStartWorkflow,
+    ScheduleIntervalSpec,
+    ScheduleOverlapPolicy,
+    SchedulePolicy,
+    ScheduleSpec,
+    ScheduleState,
+)
+from temporalio.service import RPCError, RPCStatusCode
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+from harness import TIMEOUT, unique
+from servers import until
+
+QUEUE = "lifecycle"
+PATIENT = "--max-pause=60s", "--quiet-for=0s"
+
+
+@workflow.defn
+class Collect:
+    """Returns its signals once it has `count` of them."""
+
+    def __init__(self):
+        self.items = []
+
+    @workflow.run
+    async def run(self, count: int) -> list[str]:
+        await workflow.wait_condition(lambda: len(self.items) >= count)
+        return self.items
+
+    @workflow.signal
+    def add(self, item: str):
+        self.items.append(item)
+
+
+def worker(client):
+    return Worker(client, task_queue=QUEUE, workflows=[Collect], workflow_runner=UnsandboxedWorkflowRunner())
+
+
+async def begin(client, workflow_id, count=2):
+    return await client.start_workflow(Collect.run, count, id=workflow_id, task_queue=QUEUE)
+
+
+class Migration:
+    """Runs the commands for one namespace."""
+
+    def __init__(self, cluster, temporal, namespace):
+        self.cluster, self.temporal, self.namespace = cluster, temporal, namespace
+
+    async def __call__(self, command, *arguments, succeeds=True):
+        """Returns the migration's status, or the output of a command that is meant to fail."""
+        arguments = (*arguments, "--output=json") if succeeds else arguments
+        output = await asyncio.to_thread(self.cluster.migrate, command, self.namespace, *arguments, succeeds=succeeds)
+        return json.loads(output).get("migrations", [None])[0] if succeeds else output
+
+    async def start(self, *arguments, **options):
+        return await self("start", "--temporal-address", self.temporal.address, *arguments, **options)
+
+    async def until(self, check, description):
+        async def checked():
+            status = await self("status")
+            assert check(status), status
+            return status
+
+        return await until(checked, description)
+
+    async def listed(self, count):
+        """Waits until Temporal's listings have `count` runs."""
+        client = await self.temporal.connect(self.namespace)
+
+        async def has_all():
+            return (await client.count_workflows()).count == count
+
+        await until(has_all, "the listing")
+
+
+@pytest.fixture
+def migrate(cluster, temporal, namespace):
+    return Migration(cluster, temporal, namespace)
+
+
+def direct_writers(status):
+    return [finding for finding in status["findings"] if finding["kind"] == "direct-writer"]
+
+
+def metrics(cluster):
+    with cluster.http.open(f"https://{cluster.address(1, 'metrics')}/metrics", timeout=TIMEOUT) as response:
+        return response.read().decode()
+
+
+async def test_a_namespace_is_copied_verified_and_taken_over(cluster, temporal, namespace, migrate):
+    source = await temporal.connect(namespace)
+    async with worker(source):
+        await (await begin(source, "closed", count=0)).result()
+        await (await begin(source, "closed", count=0)).result()
+    for workflow_id in ["open", "deleted"]:
+        await begin(source, workflow_id)
+    await migrate.listed(4)
+
+    status = await migrate.start("--wait", "--temporal-api-key=very-secret", "--temporal-tls=false")
+    assert (status["phase"], status["runs_copied"], status["runs_total"]) == ("copying", 4, 4)
+    assert "very-secret" not in json.dumps(cluster.rpc("ListMigrations"))
+    assert "abort" in cluster.temporal("operator", "namespace", "delete", "-n", namespace, "--yes", succeeds=False)
+
+    temporal.temporal("workflow", "delete", "-n", namespace, "-w", "deleted")
+    temporal.temporal("operator", "namespace", "update", "-n", namespace, "--description=changed meanwhile")
+    await migrate.listed(3)
+    client = await cluster.connect(namespace)
+    await client.get_workflow_handle("open").signal("add", "forwarded")
+    verification = (await migrate("verify"))["verification"]
+    assert (verification["runs_equal"], verification["runs_different"]) == (3, 0)
+
+    status = await migrate("cutover", *PATIENT, "--watch=0s")
+    assert (status["cutover"]["failure"], direct_writers(status)) == ("", [])
+    await client.get_workflow_handle("open").signal("add", "local")
+    async with worker(client):
+        assert await client.get_workflow_handle("open").result() == ["forwarded", "local"]
+    assert await client.get_workflow_handle("closed").result() == []
+    assert sorted([run.id async for run in client.list_workflows()]) == ["closed", "closed", "open"]
+    assert cluster.rpc("DescribeNamespace", namespace=namespace)["namespaceInfo"]["description"] == "changed meanwhile"
+    assert len((await source.get_workflow_handle("open").fetch_history()).events) == 3
+    await migrate.until(lambda status: status["phase"] == "completed", "the end of the watch")
+    assert "too late" in await migrate("abort", succeeds=False)
+
+
+async def test_a_direct_writer_blocks_the_cutover_and_is_reported_after_it(cluster, temporal, namespace, migrate):
+    straggler = await temporal.connect(namespace, identity="straggler")
+    await begin(straggler, "order", count=9)
+    await migrate.listed(1)
+    assert direct_writers(await migrate.start("--wait")) == []
+    moved = await cluster.connect(namespace, identity="moved")
+    await straggler.get_workflow_handle("order").signal("add", "direct")
+    await moved.get_workflow_handle("order").signal("add", "forwarded")
+
+    assert "straggler" in await migrate("cutover", "--max-pause=60s", "--quiet-for=1h", succeeds=False)
+    status = await migrate("status")
+    assert (status["phase"], [it["subject"] for it in direct_writers(status)]) == ("copying", ["client straggler"])
+
+    assert direct_writers(await migrate("cutover", *PATIENT)) == []
+    assert len((await moved.get_workflow_handle("order").fetch_history()).events) == 4
+    await straggler.get_workflow_handle("order").signal("add", "lost")
+    [finding] = direct_writers(await migrate.until(direct_writers, "the late write"))
+    assert "order" in finding["message"]
+    await until(lambda: "straggler" in cluster.cli("cluster", "status"), "the problem")
+    await until(lambda: f'migration_late_writes{{namespace="{namespace}"}} 1' in metrics(cluster), "the gauge")
+
+
+async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(cluster, temporal, namespace, migrate):
+    source = await temporal.connect(namespace)
+    await begin(source, "open")
+    for name, state in [("running", ScheduleState(note="mine")), ("paused", ScheduleState(note="off", paused=True))]:
+        schedule = Schedule(
+            action=ScheduleActionStartWorkflow(Collect.run, 0, id=name, task_queue=QUEUE),
+            spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=timedelta(seconds=1))]),
+            policy=SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL),
+            state=state,
+        )
+        await source.create_schedule(name, schedule)
+    await migrate.start()
+    await migrate.until(lambda status: status["schedules_copied"] == 2, "the schedules")
+
+    assert "--max-pause" in await migrate("cutover", "--max-pause=1ms", "--quiet-for=0s", succeeds=False)
+    states = [(await source.get_schedule_handle(name).describe()).schedule.state for name in ["running", "paused"]]
+    assert [(state.paused, state.note) for state in states] == [(False, "mine"), (True, "off")]
+
+    assert (await migrate("abort"))["phase"] == "forwarding"
+    client = await cluster.connect(namespace)
+    await client.get_workflow_handle("open").signal("add", "still forwarded")
+    assert len((await source.get_workflow_handle("open").fetch_history()).events) == 3
+    assert (await migrate.start("--wait"))["runs_copied"] > 0
+    await migrate("abort")
+    await migrate("abort", "--stop-forwarding")
+    with pytest.raises(RPCError) as error:
+        await client.get_workflow_handle("open").signal("add", "refused")
+    assert error.value.status == RPCStatusCode.NOT_FOUND
+    await source.get_schedule_handle("running").pause()
+
+
+async def test_a_cutover_outlives_the_node_that_began_it(cluster, temporal, namespace, migrate):
+    client = await temporal.connect(namespace)
+    await begin(client, "open")
+    await migrate.start("--wait")
+    [meta] = [it for it in cluster.rpc("ClusterStatus", overview=True)["overview"]["groups"] if it.get("isMeta")]
+    [name] = [it["name"] for it in cluster.rpc("ClusterStatus")["members"] if it["nodeId"] == meta["leader"]]
+    leader = int(name.removeprefix("n"))
+    client = await cluster.connect(namespace, n=leader % 3 + 1)
+    async with worker(client):
+        # The worker's polls keep the cutover in this phase for a moment.
+        await client.get_workflow_handle("open").signal("add", "before")
+        cluster.rpc("CutOverMigration", namespace=namespace, pauseMax="60s", quiet="0s")
+        await migrate.until(lambda status: status["phase"] != "copying", "the cutover")
+        cluster.kill(leader)
+        try:
+            await client.get_workflow_handle("open").signal("add", "after")
+            await migrate.until(lambda status: status["phase"] == "watching", "the commit")
+            assert await client.get_workflow_handle("open").result() == ["before", "after"]
+        finally:
+            await asyncio.to_thread(cluster.start_all)
+
+
+async def test_only_an_empty_namespace_is_replaced(cluster, temporal, namespace, migrate):
+    assert "127.0.0.1:1" in await migrate("start", "--temporal-address=127.0.0.1:1", succeeds=False)
+    assert "no such namespace" in await Migration(cluster, temporal, unique("missing")).start(succeeds=False)
+    cluster.rpc("RegisterNamespace", namespace=namespace, workflowExecutionRetentionPeriod="86400s")
+    local = await begin(await cluster.connect(namespace), "local")
+    assert "is not empty" in await migrate.start(succeeds=False)
+    await local.signal("add", "kept")
+
+    cluster.temporal("operator", "namespace", "delete", "-n", namespace, "--yes")
+    cluster.rpc("RegisterNamespace", namespace=namespace, workflowExecutionRetentionPeriod="86400s")
+    await migrate.start()
+    original = json.loads(temporal.temporal("operator", "namespace", "describe", "-n", namespace, "-o", "json"))
+    described = cluster.rpc("DescribeNamespace", namespace=namespace)
+    assert described["namespaceInfo"]["id"] == original["namespaceInfo"]["id"]
+    await migrate("abort")
+
+
+async def test_the_console_shows_a_migration_and_cuts_it_over(cluster, temporal, namespace, migrate):
+    await begin(await temporal.connect(namespace), "open")
+    await migrate.listed(1)
+    await migrate.start("--wait")
+    program = next(filter(None, map(shutil.which, ["chromium-headless-shell", "chromium", "chromium-browser"])), None)
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=program)
+        page = await browser.new_page(ignore_https_errors=True)
+        headers = {"X-Bristlecone-Console": "1", "Origin": cluster.url()}
+        session = f"{cluster.url()}/console/session"
+        await page.request.post(session, data={"credential": cluster.admin_key}, headers=headers)
+        await page.goto(f"{cluster.url()}/namespaces/{namespace}")
+        card = page.get_by_role("region", name="Migration")
+        await expect(card).to_contain_text("1 of 1", timeout=TIMEOUT * 1000)
+        await card.get_by_role("button", name="Cut over").click()
+        await page.get_by_role("dialog").get_by_role("button", name="Cut over").click()
+        await migrate.until(lambda status: (status["cutover"] or {}).get("finished"), "the cutover")
+        # The default pause may have been too short for a busy machine. Otherwise this does nothing.
+        await migrate("cutover", *PATIENT)
+        await page.reload()
+        await expect(card).to_contain_text("This cluster owns the namespace", timeout=TIMEOUT * 1000)
+        await browser.close()

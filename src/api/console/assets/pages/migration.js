@@ -1,0 +1,70 @@
+// The card that shows a namespace's move from or to Temporal, with the steps that an operator can take.
+
+import { CLUSTER, can, denied, rpc } from '../lib/api.js';
+import { h } from '../lib/dom.js';
+import { enumName, formatBytes, formatCount, formatDuration } from '../lib/format.js';
+import { badge, button, card, confirm, keyValues, notice, time } from '../lib/ui.js';
+
+const IMPORTING = ['COPYING', 'PREPARING', 'DRAINING', 'PAUSED', 'SEALED'];
+const EXPORTING = ['EXPORT_COPYING', 'EXPORT_DRAINING', 'EXPORT_QUIESCING', 'EXPORT_HELD'];
+const FINDINGS = {
+  KIND_REFUSED: ['danger', 'Cannot move'],
+  KIND_DIRECT_WRITER: ['warning', 'Direct writer'],
+  KIND_DIFFERENCE: ['warning', 'Difference'],
+};
+
+/** Returns the namespace's `MigrationStatus`, or `null` if it has none or the user may not see it. */
+export async function loadMigration(namespace, signal) {
+  if (!can(CLUSTER, 'read')) return null;
+  const { migrations = [] } = await rpc('ListMigrations', { namespace }, { signal }).catch(() => ({}));
+  return migrations[0] ?? null;
+}
+
+/** Returns the card of a `MigrationStatus`. `refresh` is called after a step. */
+export function migrationCard({ namespace, summary, migration }, refresh) {
+  const { progress, verification, cutover, findings = [] } = migration;
+  const phase = migration.phase.replace('PHASE_', '');
+  const count = (value) => formatCount(Number(value ?? 0));
+  const finding = ({ kind, subject, message }) => {
+    const [tone, label] = FINDINGS[kind] ?? ['neutral', 'Note'];
+    return notice(tone, h('strong', null, `${label}: ${subject}`), ' ', message);
+  };
+  return card({ title: 'Migration', actions: actions(namespace, phase, refresh) }, h('div', { class: 'stack' },
+    h('p', null, summary.split('`').map((part, index) => (index % 2 ? h('code', null, part) : part))),
+    progress?.error && notice('danger', progress.error),
+    keyValues([
+      ['Phase', badge(enumName(migration.phase, 'PHASE'), phase === 'COMPLETED' ? 'success' : 'neutral')],
+      ['Started', time(migration.started)],
+      progress && ['Runs', `${count(progress.runsCopied)} of ${count(progress.runsTotal)}`],
+      progress && ['Schedules', `${count(progress.schedulesCopied)} of ${count(progress.schedulesTotal)}`],
+      progress && ['Transferred', formatBytes(Number(progress.bytesCopied ?? 0))],
+      progress && IMPORTING.includes(phase) && ['Backlog', count(progress.backlog)],
+      verification && ['Verification', outcome(verification, () => `${count(verification.runsEqual)} equal, `
+        + `${count(verification.runsBehind)} behind, ${count(verification.runsDifferent)} different`)],
+      cutover && ['Cutover', outcome(cutover, () => `Done. Writes waited for ${formatDuration(cutover.pause)}.`)],
+    ]),
+    findings.map(finding)));
+}
+
+function outcome({ finished, failure }, describe) {
+  if (!finished) return 'Running';
+  return failure ? `Failed: ${failure}` : describe();
+}
+
+function actions(namespace, phase, refresh) {
+  const step = (label, method, message, danger = false) => button(label, {
+    small: true,
+    disabled: denied(CLUSTER, 'admin'),
+    onclick: async () => {
+      const action = () => rpc(method, { namespace });
+      if (await confirm({ title: `${label}?`, message, confirmLabel: label, danger, action })) refresh();
+    },
+  });
+  return [
+    phase === 'COPYING' && step('Verify', 'VerifyMigration', 'This reads every history from Temporal again.'),
+    phase === 'COPYING' && step('Cut over', 'CutOverMigration', 'This cluster takes the namespace over, and writes '
+      + 'wait for up to 5 seconds. All clients and workers must use this cluster’s address by now.', true),
+    [...IMPORTING, ...EXPORTING].includes(phase) && step('Abort', 'AbortMigration',
+      'The copy is deleted, and the namespace stays with the cluster that owns it now.', true),
+  ];
+}

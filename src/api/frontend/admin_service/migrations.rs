@@ -1,0 +1,97 @@
+//! The calls that start, show, verify, cut over and abort a migration from Temporal. They only record the operator's
+//! request. The job on the metadata leader does the work.
+
+use std::time::Duration;
+
+use bristlecone_machine::reply;
+use bristlecone_migrate::job;
+use bristlecone_proto::migration::{
+    AbortMigrationRequest, CutOverMigrationRequest, Cutover, ListMigrationsRequest, ListMigrationsResponse,
+    MigrationStatus, StartMigrationRequest, VerifyMigrationRequest,
+};
+use bristlecone_proto::node::Done;
+use bristlecone_proto::node::migration_change::Kind;
+use bristlecone_proto::record;
+use tokio::time::Instant;
+
+use super::{Admin, Result};
+
+/// The default and the largest value of each duration of a cutover, in seconds. SDKs give a call ten seconds.
+const PAUSE_SECONDS: (u64, u64) = (5, 300);
+const QUIET_SECONDS: (u64, u64) = (30, 86_400);
+const WATCH_SECONDS: (u64, u64) = (600, 30 * 86_400);
+
+pub(crate) async fn start_migration(
+    admin: &Admin,
+    request: StartMigrationRequest,
+    deadline: Instant,
+) -> Result<MigrationStatus> {
+    Ok(status(&admin.migrations.start(request, deadline).await?))
+}
+
+pub(crate) async fn list_migrations(admin: &Admin, request: ListMigrationsRequest) -> Result<ListMigrationsResponse> {
+    admin.await_first_metadata().await?;
+    let view = admin.meta.view();
+    let is_wanted = |it: &&record::Namespace| request.namespace.is_empty() || it.name == request.namespace;
+    let namespaces = view.namespaces().map(|entry| &entry.record).filter(is_wanted);
+    let migrations = namespaces.filter(|it| it.migration.is_some() && it.deleted.is_none()).map(status).collect();
+    Ok(ListMigrationsResponse { migrations })
+}
+
+pub(crate) async fn verify_migration(
+    admin: &Admin,
+    request: VerifyMigrationRequest,
+    deadline: Instant,
+) -> Result<MigrationStatus> {
+    admin.migrations.check_runs()?;
+    change(admin, &request.namespace, Kind::RequestVerification(Done {}), deadline).await
+}
+
+pub(crate) async fn cut_over_migration(
+    admin: &Admin,
+    request: CutOverMigrationRequest,
+    deadline: Instant,
+) -> Result<MigrationStatus> {
+    admin.migrations.check_runs()?;
+    let cutover = Cutover {
+        pause_max: checked(request.pause_max, PAUSE_SECONDS, "the longest pause")?,
+        quiet: checked(request.quiet, QUIET_SECONDS, "the quiet time")?,
+        watch: checked(request.watch, WATCH_SECONDS, "the time to watch")?,
+        ..Cutover::default()
+    };
+    change(admin, &request.namespace, Kind::RequestCutover(cutover), deadline).await
+}
+
+pub(crate) async fn abort_migration(
+    admin: &Admin,
+    request: AbortMigrationRequest,
+    deadline: Instant,
+) -> Result<MigrationStatus> {
+    let kind = if request.stop_forwarding { Kind::StopForwarding(Done {}) } else { Kind::Abort(Done {}) };
+    change(admin, &request.namespace, kind, deadline).await
+}
+
+/// Describes a namespace's migration, without its credentials.
+pub(super) fn status(namespace: &record::Namespace) -> MigrationStatus {
+    let mut migration = namespace.migration.as_deref().cloned().unwrap_or_default();
+    migration.erase_credentials();
+    MigrationStatus { namespace: namespace.name.clone(), summary: job::summary(&migration), migration: Some(migration) }
+}
+
+async fn change(admin: &Admin, name: &str, kind: Kind, deadline: Instant) -> Result<MigrationStatus> {
+    admin.meta.catch_up().await?;
+    let id = admin.meta.view().namespace(name).map(|entry| entry.record.id.clone());
+    let id = id.ok_or_else(|| reply::not_found(format!("namespace {name} has no migration")))?;
+    Ok(status(&admin.meta.change_migration(&id, 0, kind, deadline).await?))
+}
+
+/// Returns a duration or its default, or an error if it is above the largest value.
+pub(super) fn checked(
+    given: Option<prost_types::Duration>,
+    (default, max): (u64, u64),
+    what: &str,
+) -> Result<Option<prost_types::Duration>> {
+    let time = given.map_or(Ok(Duration::from_secs(default)), Duration::try_from).ok();
+    let valid = time.filter(|time| *time <= Duration::from_secs(max)).and_then(|time| time.try_into().ok());
+    valid.map(Some).ok_or_else(|| reply::invalid_argument(format!("{what} must be between 0 and {max} seconds")))
+}

@@ -1,0 +1,50 @@
+//! `bristlecone migrate start`: begins to copy a namespace from Temporal.
+
+use std::time::Duration;
+
+use bristlecone_proto::migration::{Migration, Phase, StartMigrationRequest};
+
+use super::endpoint::TemporalFlags;
+use super::status;
+use crate::Outcome;
+use crate::cluster::client::{rpc_error, with_deadline};
+use crate::task_queue::Scope;
+
+/// The node first checks the namespace in Temporal.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Most calls per second that copying makes to Temporal. It does not apply during a cutover [default: 200].
+    #[arg(long, value_name = "CALLS", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    /// Read through the public API only, because Temporal's admin service is closed. `migrate plan` says what that
+    /// cannot see.
+    #[arg(long)]
+    public_api: bool,
+    /// Wait until everything has been copied once.
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    scope: Scope,
+    #[command(flatten)]
+    temporal: TemporalFlags,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let target = &args.scope.target;
+    let request = StartMigrationRequest {
+        namespace: args.scope.namespace()?,
+        source: Some(args.temporal.endpoint()?),
+        rate: args.rate.unwrap_or(0),
+        public_api: args.public_api,
+    };
+    let mut admin = target.connect(TIMEOUT).await?;
+    let mut status = admin.start_migration(with_deadline(request, TIMEOUT)).await.map_err(rpc_error)?.into_inner();
+    if args.wait {
+        let is_copied = |it: &Migration| it.progress.as_ref().is_some_and(|progress| progress.is_first_pass_done);
+        status = status::wait(target, status, |it| it.phase() != Phase::Copying || is_copied(it)).await?;
+    }
+    status::print(target.output, &[status]);
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,203 @@
+//! `bristlecone migrate status`, and how the other commands follow and print a migration.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos};
+use bristlecone_proto::migration::finding::Kind;
+use bristlecone_proto::migration::{Cutover, Finding, ListMigrationsRequest, Migration, MigrationStatus, Verification};
+use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::output::{print_json, print_line};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A command stops waiting once the cluster has been unreachable, or the migration has been failing, for this long.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Show only this namespace.
+    #[arg(long, short, value_name = "NAME")]
+    namespace: Option<String>,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let namespace = args.namespace.unwrap_or_default();
+    let migrations = fetch(&args.target, &namespace).await?;
+    ensure!(namespace.is_empty() || !migrations.is_empty(), "namespace {namespace} has no migration");
+    print(args.target.output, &migrations);
+    Ok(Outcome::Done)
+}
+
+/// Shows the progress of a migration, starting from `status`, until `is_done` holds. Each poll connects anew, so any
+/// node may fail.
+///
+/// # Errors
+/// The cluster is unreachable or the migration is stuck for two minutes, or the namespace is deleted.
+pub(super) async fn wait(
+    target: &Target,
+    mut status: MigrationStatus,
+    is_done: impl Fn(&Migration) -> bool,
+) -> anyhow::Result<MigrationStatus> {
+    let style = ProgressStyle::with_template("{bar:40} {human_pos}/{human_len} runs {elapsed} {wide_msg}")?;
+    // Dropping the bar clears it.
+    let bar = ProgressBar::new(0).with_style(style);
+    let (mut last_healthy, mut known) = (Instant::now(), status.migration.clone().unwrap_or_default());
+    while !is_done(&known) {
+        sleep(POLL_INTERVAL).await;
+        let problem = match fetch(target, &status.namespace).await {
+            Ok(mut found) => {
+                let latest = found.pop().context("the namespace was deleted")?;
+                let migration = latest.migration.clone().unwrap_or_default();
+                let progress = migration.progress.clone().unwrap_or_default();
+                bar.set_length(progress.runs_total);
+                bar.set_position(progress.runs_copied);
+                bar.set_message(migration.phase().label());
+                let has_advanced = known.progress.as_ref().is_some_and(|it| it.bytes_copied != progress.bytes_copied);
+                // The node that responded may be behind the one that took the request.
+                if migration.attempt >= known.attempt {
+                    (status, known) = (latest, migration);
+                }
+                Some(progress.error).filter(|error| !error.is_empty() && !has_advanced)
+            }
+            Err(error) => Some(format!("{error:#}")),
+        };
+        match problem {
+            Some(problem) if last_healthy.elapsed() > PATIENCE => {
+                bail!("{problem}; the cluster keeps trying, and `bristlecone migrate status` shows how far it is");
+            }
+            Some(problem) => bar.set_message(format!("retrying: {problem}")),
+            None => last_healthy = Instant::now(),
+        }
+    }
+    Ok(status)
+}
+
+/// Prints migrations.
+pub(super) fn print(output: Output, migrations: &[MigrationStatus]) {
+    match output {
+        Output::Json => print_json(&json!({ "migrations": migrations.iter().map(to_json).collect::<Vec<_>>() })),
+        Output::Table if migrations.is_empty() => print_line("No namespace has been migrated."),
+        Output::Table => print_line(migrations.iter().map(to_text).collect::<Vec<_>>().join("\n\n")),
+    }
+}
+
+async fn fetch(target: &Target, namespace: &str) -> anyhow::Result<Vec<MigrationStatus>> {
+    let request = ListMigrationsRequest { namespace: namespace.to_owned() };
+    let response = target.connect(REQUEST_TIMEOUT).await?.list_migrations(request).await.map_err(rpc_error)?;
+    Ok(response.into_inner().migrations)
+}
+
+fn to_text(status: &MigrationStatus) -> String {
+    let migration = status.migration.clone().unwrap_or_default();
+    let mut lines = vec![format!("Namespace {}: {}", status.namespace, migration.phase().label())];
+    lines.push(status.summary.clone());
+    let mut add = |label: &str, text: String| {
+        // The text may quote workflow ids and identities, which must not control the terminal.
+        lines.push(format!("  {label:<15}{}", text.replace(char::is_control, " ")));
+    };
+    if let Some(progress) = &migration.progress {
+        let (copied, total) = (HumanCount(progress.runs_copied), HumanCount(progress.runs_total));
+        add("Runs", format!("{copied} of {total} ({} transferred)", HumanBytes(progress.bytes_copied)));
+        add("Schedules", format!("{} of {}", progress.schedules_copied, progress.schedules_total));
+        if migration.phase().is_importing() {
+            add("Backlog", format!("{} to copy", HumanCount(progress.backlog)));
+        }
+        if !progress.error.is_empty() {
+            add("Failing", progress.error.clone());
+        }
+    }
+    if let Some(verification) = &migration.verification {
+        add("Verification", describe_verification(verification));
+    }
+    if let Some(cutover) = &migration.cutover {
+        add("Cutover", describe_cutover(cutover));
+    }
+    for finding in &migration.findings {
+        add(labels(finding).1, format!("{}: {}", finding.subject, finding.message));
+    }
+    lines.join("\n")
+}
+
+fn describe_verification(verification: &Verification) -> String {
+    let Verification { finished, runs_equal, runs_behind, runs_different, failure, .. } = verification;
+    match finished {
+        None => "running".into(),
+        Some(_) if !failure.is_empty() => format!("failed: {failure}"),
+        Some(time) => format!("{runs_equal} equal, {runs_behind} behind, {runs_different} different, at {time}"),
+    }
+}
+
+fn describe_cutover(cutover: &Cutover) -> String {
+    match cutover.finished {
+        None => "running".into(),
+        Some(_) if !cutover.failure.is_empty() => format!("given up: {}", cutover.failure),
+        Some(time) => format!("done at {time}; writes waited for {} ms", pause_ms(cutover)),
+    }
+}
+
+fn to_json(status: &MigrationStatus) -> Value {
+    let migration = status.migration.clone().unwrap_or_default();
+    let progress = migration.progress.clone().unwrap_or_default();
+    let text = |time: Option<prost_types::Timestamp>| time.map(|time| time.to_string());
+    let findings = migration
+        .findings
+        .iter()
+        .map(|it| json!({ "kind": labels(it).0, "subject": it.subject, "message": it.message, "time": text(it.time) }));
+    let verification = migration.verification.as_ref().map(|it| {
+        json!({
+            "finished": text(it.finished),
+            "runs_equal": it.runs_equal,
+            "runs_behind": it.runs_behind,
+            "runs_different": it.runs_different,
+            "failure": it.failure,
+        })
+    });
+    let cutover = migration.cutover.as_ref().map(|it| {
+        json!({
+            "finished": text(it.finished),
+            "attempts": it.attempts,
+            "pause_ms": pause_ms(it),
+            "failure": it.failure,
+        })
+    });
+    json!({
+        "namespace": status.namespace,
+        "phase": migration.phase().label(),
+        "summary": status.summary,
+        "temporal_address": migration.address(),
+        "started": text(migration.started),
+        "runs_total": progress.runs_total,
+        "runs_copied": progress.runs_copied,
+        "schedules_total": progress.schedules_total,
+        "schedules_copied": progress.schedules_copied,
+        "bytes_copied": progress.bytes_copied,
+        "backlog": progress.backlog,
+        "first_pass_done": progress.is_first_pass_done,
+        "error": progress.error,
+        "findings": findings.collect::<Vec<_>>(),
+        "verification": verification,
+        "cutover": cutover,
+    })
+}
+
+/// Returns the names of a finding's kind in JSON and in text.
+fn labels(finding: &Finding) -> (&'static str, &'static str) {
+    match finding.kind() {
+        Kind::Refused => ("refused", "Cannot move"),
+        Kind::DirectWriter => ("direct-writer", "Direct writer"),
+        Kind::Difference => ("difference", "Difference"),
+        Kind::Note | Kind::Unspecified => ("note", "Note"),
+    }
+}
+
+fn pause_ms(cutover: &Cutover) -> i64 {
+    duration_nanos(cutover.pause.as_ref()) / NANOS_PER_MS
+}

@@ -1,0 +1,110 @@
+//! What a node remembers of the calls that it forwards to Temporal during a migration.
+//!
+//! # Contract
+//! It is in memory only, and safety does not depend on it. A cutover uses it to wait for calls in flight, whose marks
+//! the seal would otherwise refuse, and to tell a client that bypasses this cluster from one that does not.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bristlecone_proto::migration::{AskGateway, GatewayReply};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::Meta;
+
+/// The writers in each of the two generations. Together they take about 4 MiB.
+const WRITERS_MAX: usize = 100_000;
+
+/// The number of calls in flight, by namespace id and by whether they are polls. No count is 0.
+type Counts = BTreeMap<(String, bool), usize>;
+
+/// A node's forwarded calls. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Forwarded {
+    in_flight: watch::Sender<Counts>,
+    /// The newer generation comes first.
+    writers: Arc<Mutex<[Generation; 2]>>,
+}
+
+/// Counts a call as in flight until it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct ForwardedCall {
+    in_flight: watch::Sender<Counts>,
+    key: (String, bool),
+}
+
+#[derive(Debug)]
+struct Generation {
+    began: Instant,
+    writers: BTreeSet<u64>,
+}
+
+impl Forwarded {
+    pub(super) fn new() -> Self {
+        let writers = Arc::new(Mutex::new([Generation::new(), Generation::new()]));
+        Self { in_flight: watch::Sender::new(Counts::new()), writers }
+    }
+
+    /// Counts a write or a poll. Call this before reading the phase that allows forwarding it.
+    pub fn begin(&self, namespace_id: &str, is_poll: bool) -> ForwardedCall {
+        let key = (namespace_id.to_owned(), is_poll);
+        self.in_flight.send_modify(|counts| *counts.entry(key.clone()).or_default() += 1);
+        ForwardedCall { in_flight: self.in_flight.clone(), key }
+    }
+
+    /// Remembers that the client `identity` writes to a workflow through this node. Call this before forwarding.
+    pub fn note(&self, namespace_id: &str, workflow_id: &str, identity: &str) {
+        let mut generations = self.writers.lock();
+        let [newer, older] = &mut *generations;
+        if newer.writers.len() >= WRITERS_MAX {
+            *older = std::mem::replace(newer, Generation::new());
+        }
+        newer.writers.insert(Self::writer(namespace_id, workflow_id, identity));
+    }
+
+    /// Returns the hash by which an [`AskGateway`] names a writer.
+    pub fn writer(namespace_id: &str, workflow_id: &str, identity: &str) -> u64 {
+        let workflow = xxh3_64_with_seed(workflow_id.as_bytes(), xxh3_64(namespace_id.as_bytes()));
+        xxh3_64_with_seed(identity.as_bytes(), workflow)
+    }
+}
+
+impl Meta {
+    /// Responds to a migration's question about this node's forwarded calls. Waits at most until `deadline`.
+    pub async fn serve_gateway(&self, ask: AskGateway, deadline: Instant) -> GatewayReply {
+        let AskGateway { namespace_id, meta_index, awaits_polls, awaits_writes, mut writers } = ask;
+        if awaits_polls || awaits_writes {
+            self.await_index(meta_index, deadline.saturating_duration_since(Instant::now())).await;
+            let is_awaited = |(id, is_poll): &(String, bool)| {
+                *id == namespace_id && if *is_poll { awaits_polls } else { awaits_writes }
+            };
+            let mut counts = self.forwarded().in_flight.subscribe();
+            drop(tokio::time::timeout_at(deadline, counts.wait_for(|counts| !counts.keys().any(is_awaited))).await);
+        }
+        let generations = self.forwarded().writers.lock();
+        let [newer, older] = &*generations;
+        writers.retain(|writer| newer.writers.contains(writer) || older.writers.contains(writer));
+        GatewayReply { writers, memory_ms: u64::try_from(older.began.elapsed().as_millis()).unwrap_or(u64::MAX) }
+    }
+}
+
+impl Generation {
+    fn new() -> Self {
+        Self { began: Instant::now(), writers: BTreeSet::new() }
+    }
+}
+
+impl Drop for ForwardedCall {
+    fn drop(&mut self) {
+        self.in_flight.send_modify(|counts| match counts.get_mut(&self.key) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => {
+                counts.remove(&self.key);
+            }
+        });
+    }
+}

@@ -1,0 +1,441 @@
+//! The rules for a namespace's migration from or to Temporal; see `docs/internals/migration.md`.
+//!
+//! # Contract
+//! The phase decides who owns the namespace, so one entry passes the ownership on. A job's change names the attempt
+//! that it belongs to, and is `ABORTED` once that has ended: a deposed leader cannot commit a cutover that its
+//! successor has rolled back. Every change may be repeated.
+
+use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::time::{duration, nanos, timestamp};
+use bristlecone_proto::Feature;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::{Cutover, Migration, Phase, Verification, finding};
+use bristlecone_proto::node::migration_change::{Advance, Begin, Kind};
+use bristlecone_proto::node::{MigrationChange, meta_call};
+use bristlecone_proto::record::Namespace;
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::BatchBuilder;
+use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
+use tokio::time::Instant;
+
+use super::decide::{known_namespace, put_named, put_namespace, put_next_version};
+use super::{DELETED_INFIX, Meta, MetaView, endpoints};
+
+/// The most findings that a migration stores.
+pub const FINDINGS_MAX: usize = 20;
+/// The most namespaces that may be copied at the same time. One node does the copying for all of them.
+const COPIES_MAX: usize = 8;
+
+impl Meta {
+    /// Commits a change of a namespace's migration, and returns the namespace. Only a job's changes need `attempt`.
+    ///
+    /// # Errors
+    /// As [`Meta::call`]. `ABORTED` if the attempt or the phase has ended, and `FAILED_PRECONDITION` if the phase does
+    /// not allow an operator's change.
+    pub async fn change_migration(
+        &self,
+        namespace_id: &str,
+        attempt: u64,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Result<Namespace, Rejection> {
+        // An older leader would not understand the call.
+        self.view().require(Feature::Migration, "a migration")?;
+        let change = MigrationChange { namespace_id: namespace_id.to_owned(), attempt, kind: Some(kind) };
+        let reply = self.call(meta_call::Kind::Migration(Box::new(change)), deadline).await?;
+        Ok(reply.namespace.unwrap_or_default())
+    }
+}
+
+/// Applies a change, and returns the namespace.
+pub(super) fn change(
+    view: &MetaView,
+    rows: &mut BatchBuilder,
+    change: MigrationChange,
+    now: UnixNanos,
+) -> Result<Namespace, Rejection> {
+    view.require(Feature::Migration, "a migration")?;
+    let kind = match change.kind.ok_or_else(|| reply::not_understood("migration change"))? {
+        Kind::Begin(request) => return begin(view, rows, request, now),
+        Kind::BeginRestore(namespace) => return begin_restore(view, rows, namespace, now),
+        kind => kind,
+    };
+    let known = known_namespace(view, &change.namespace_id)?;
+    if known.deleted.is_some() {
+        return Err(reply::namespace_not_found(&known.name));
+    }
+    let mut namespace = known.clone();
+    match kind {
+        Kind::BeginExport(wanted) => begin_export(view, &mut namespace, wanted, now)?,
+        Kind::StopForwarding(_) => return stop_forwarding(view, rows, namespace, now),
+        Kind::EndRestore(_) => namespace.migration = namespace.migration.filter(|it| it.phase() != Phase::Restoring),
+        Kind::Settings(settings) => {
+            if !namespace.migration_phase().is_importing() {
+                return Err(ended());
+            }
+            copy_settings(&mut namespace, settings);
+        }
+        kind => {
+            let none = || reply::not_found(format!("namespace {} has no migration", known.name));
+            edit(namespace.migration.as_deref_mut().ok_or_else(none)?, change.attempt, kind, now)?;
+            // The version stays, so that progress reports do not make an update of the namespace fail.
+            if namespace != known {
+                rows.put_row(META_SLOT, &Key::Namespace { namespace: Id::new(&namespace.id) }, &namespace);
+            }
+            return Ok(namespace);
+        }
+    }
+    Ok(if namespace == known { namespace } else { put_next_version(rows, namespace) })
+}
+
+/// Gives the update `namespace` of the record `known` the current migration, which the caller's copy may lack.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` for a deletion that would leave Temporal's side of a migration unfinished.
+pub(super) fn keep(known: &Namespace, namespace: &mut Namespace) -> Result<(), Rejection> {
+    namespace.migration.clone_from(&known.migration);
+    let is_deleted = matches!(namespace.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted);
+    if is_deleted && known.migration.as_deref().is_some_and(has_remote_work) {
+        let name = &known.name;
+        return Err(reply::failed_precondition(format!(
+            "namespace {name} is being migrated; first run `bristlecone migrate abort --namespace {name}`"
+        )));
+    }
+    Ok(())
+}
+
+/// Records that the copy of an aborted migration is gone.
+pub(super) fn discarded(rows: &mut BatchBuilder, mut namespace: Namespace, now: UnixNanos) {
+    if let Some(migration) = &mut namespace.migration {
+        enter(migration, Phase::Forwarding, now);
+    }
+    put_next_version(rows, namespace);
+}
+
+/// Gives `namespace` the settings that a migration takes from Temporal. Archival is configured here.
+pub fn copy_settings(namespace: &mut Namespace, source: Namespace) {
+    namespace.description = source.description;
+    namespace.owner_email = source.owner_email;
+    namespace.data = source.data;
+    namespace.retention = source.retention;
+    namespace.search_attributes = source.search_attributes;
+    namespace.bad_binaries = source.bad_binaries;
+    namespace.workflow_rules = source.workflow_rules;
+    if matches!(NamespaceState::try_from(source.state), Ok(NamespaceState::Registered | NamespaceState::Deprecated)) {
+        namespace.state = source.state;
+    }
+}
+
+/// Creates the held namespace, or gives a migration that is under way new credentials and options.
+fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNanos) -> Result<Namespace, Rejection> {
+    let mut source = request.namespace.unwrap_or_default();
+    let wanted = Migration {
+        remote_namespace: source.name.clone(),
+        remote_namespace_id: source.id.clone(),
+        ..*source.migration.take().unwrap_or_default()
+    };
+    let Some(known) = view.namespace_by_id(&source.id) else {
+        source.migration = Some(first_attempt(view, None, wanted, Phase::Copying, now)?);
+        source.version = 0;
+        if request.replaces.is_empty() {
+            return put_namespace(view, rows, source);
+        }
+        replace(view, rows, &request.replaces, &source.name)?;
+        return Ok(super::decide::create_namespace(rows, source));
+    };
+    let mut namespace = known.record.clone();
+    let refuse = |problem: &str| Err(reply::failed_precondition(format!("namespace {} {problem}", known.record.name)));
+    match namespace.migration.as_deref_mut() {
+        _ if known.is_deleted() => return refuse("has the same id, and has not been removed yet; retry later"),
+        Some(migration) if migration.phase().is_importing() => {
+            (migration.endpoint, migration.options) = (wanted.endpoint, wanted.options);
+        }
+        Some(migration) if migration.phase() == Phase::Forwarding => {
+            namespace.migration = Some(first_attempt(view, Some(&*migration), wanted, Phase::Copying, now)?);
+            copy_settings(&mut namespace, source);
+        }
+        Some(migration) if migration.phase() == Phase::Discarding => {
+            return refuse("still has the copy of an aborted migration, which is being deleted; retry later");
+        }
+        _ => return refuse("has already been moved here"),
+    }
+    Ok(put_next_version(rows, namespace))
+}
+
+/// Makes the deletion of the empty namespace `id` final, and frees its `name`.
+fn replace(view: &MetaView, rows: &mut BatchBuilder, id: &str, name: &str) -> Result<(), Rejection> {
+    let empty = known_namespace(view, id)?;
+    if empty.name != name || empty.deleted.is_none() {
+        return Err(reply::plain(code::ABORTED, format!("namespace {name} was changed concurrently; retry")));
+    }
+    let new_name = format!("{name}{DELETED_INFIX}{id}");
+    put_named(view, rows, Namespace { former: None, ..empty }, new_name).map(drop)
+}
+
+fn begin_export(
+    view: &MetaView,
+    namespace: &mut Namespace,
+    wanted: Migration,
+    now: UnixNanos,
+) -> Result<(), Rejection> {
+    match namespace.migration.as_deref_mut() {
+        Some(known) if known.phase().is_exporting() && known.remote_namespace_id == wanted.remote_namespace_id => {
+            (known.endpoint, known.options) = (wanted.endpoint, wanted.options);
+        }
+        Some(known) if known.phase().is_held() || has_remote_work(known) => return Err(wrong_phase(known, "exported")),
+        known => {
+            let migration = first_attempt(view, known.as_deref(), wanted, Phase::ExportCopying, now)?;
+            namespace.migration = Some(migration);
+        }
+    }
+    Ok(())
+}
+
+fn begin_restore(
+    view: &MetaView,
+    rows: &mut BatchBuilder,
+    namespace: Namespace,
+    now: UnixNanos,
+) -> Result<Namespace, Rejection> {
+    match view.namespace_by_id(&namespace.id) {
+        Some(known) if known.record.migration_phase() == Phase::Restoring && !known.is_deleted() => {
+            Ok(known.record.clone())
+        }
+        Some(known) => Err(reply::plain(code::ALREADY_EXISTS, format!("namespace {} has that id", known.record.name))),
+        None => {
+            let migration = Some(first_attempt(view, None, Migration::default(), Phase::Restoring, now)?);
+            put_namespace(view, rows, Namespace { migration, version: 0, ..namespace })
+        }
+    }
+}
+
+/// Returns the record of a new move, which follows the move `earlier`.
+fn first_attempt(
+    view: &MetaView,
+    earlier: Option<&Migration>,
+    wanted: Migration,
+    phase: Phase,
+    now: UnixNanos,
+) -> Result<Box<Migration>, Rejection> {
+    let phases = view.namespaces().map(|entry| entry.record.migration_phase());
+    if phases.filter(|phase| phase.is_importing() || phase.is_exporting()).count() >= COPIES_MAX {
+        let message = format!("{COPIES_MAX} namespaces are being migrated, which is the limit; finish one first");
+        return Err(reply::plain(code::RESOURCE_EXHAUSTED, message));
+    }
+    Ok(Box::new(Migration {
+        phase: phase.into(),
+        attempt: earlier.map_or(0, |earlier| earlier.attempt) + 1,
+        started: Some(timestamp(now)),
+        changed: Some(timestamp(now)),
+        has_paused_schedules: earlier.is_some_and(|earlier| earlier.has_paused_schedules),
+        ..wanted
+    }))
+}
+
+/// Deletes a namespace that Temporal owns, and frees its name. No fence is needed, since shards accept no write to it.
+fn stop_forwarding(
+    view: &MetaView,
+    rows: &mut BatchBuilder,
+    mut namespace: Namespace,
+    now: UnixNanos,
+) -> Result<Namespace, Rejection> {
+    let none = || reply::not_found(format!("namespace {} has no migration", namespace.name));
+    let mut migration = namespace.migration.clone().ok_or_else(none)?;
+    if !migration.phase().is_remote() || migration.phase().is_importing() {
+        return Err(wrong_phase(&migration, "deleted"));
+    }
+    if migration.has_paused_schedules {
+        let message = "the schedules that the cutover paused in Temporal have not been resumed yet; retry later";
+        return Err(reply::failed_precondition(message));
+    }
+    endpoints::check_no_target(view, &namespace.id)?;
+    migration.erase_credentials();
+    namespace.migration = Some(migration);
+    namespace.set_state(NamespaceState::Deleted);
+    namespace.deleted = Some(timestamp(now));
+    let new_name = format!("{}{DELETED_INFIX}{}", namespace.name, namespace.id);
+    put_named(view, rows, namespace, new_name)
+}
+
+/// Applies a change that concerns only the migration's own record.
+fn edit(migration: &mut Migration, attempt: u64, kind: Kind, now: UnixNanos) -> Result<(), Rejection> {
+    match kind {
+        Kind::RequestVerification(_) => request_verification(migration)?,
+        Kind::RequestCutover(wanted) => request_cutover(migration, &wanted)?,
+        Kind::Abort(_) => abort(migration, now)?,
+        Kind::Advance(step) => advance(migration, attempt, step, now)?,
+        _ if attempt != migration.attempt => return Err(ended()),
+        Kind::Report(mut report) => {
+            report.findings.truncate(FINDINGS_MAX);
+            (migration.progress, migration.findings) = (report.progress, report.findings);
+        }
+        Kind::Verified(result) => {
+            if let Some(asked) = migration.verification.as_mut().filter(|asked| asked.number == result.number) {
+                *asked = Verification { finished: Some(timestamp(now)), ..result };
+            }
+        }
+        Kind::RefuseCutover(reason) if migration.phase() == Phase::Copying => end_cutover(migration, reason, now),
+        Kind::ResumedSchedules(_) if !migration.phase().is_cutting_over() => migration.has_paused_schedules = false,
+        _ => return Err(ended()),
+    }
+    Ok(())
+}
+
+fn request_verification(migration: &mut Migration) -> Result<(), Rejection> {
+    if migration.phase() != Phase::Copying {
+        return Err(wrong_phase(migration, "verified"));
+    }
+    if migration.verification.as_ref().is_none_or(|last| last.finished.is_some()) {
+        let number = migration.verification.as_ref().map_or(0, |last| last.number) + 1;
+        migration.verification = Some(Verification { number, ..Verification::default() });
+    }
+    Ok(())
+}
+
+fn request_cutover(migration: &mut Migration, wanted: &Cutover) -> Result<(), Rejection> {
+    if matches!(migration.phase(), Phase::Watching | Phase::Completed) {
+        return Ok(());
+    }
+    if !migration.phase().is_importing() {
+        return Err(wrong_phase(migration, "cut over"));
+    }
+    if migration.cutover.as_ref().is_none_or(|last| last.finished.is_some()) {
+        let number = migration.cutover.as_ref().map_or(0, |last| last.number) + 1;
+        let Cutover { pause_max, quiet, watch, .. } = *wanted;
+        migration.cutover = Some(Cutover { number, pause_max, quiet, watch, ..Cutover::default() });
+    }
+    Ok(())
+}
+
+fn abort(migration: &mut Migration, now: UnixNanos) -> Result<(), Rejection> {
+    match migration.phase() {
+        phase if phase.is_importing() => {
+            end_cutover(migration, "the migration was aborted".into(), now);
+            (migration.progress, migration.findings) = (None, Vec::new());
+            migration.attempt += 1;
+            enter(migration, Phase::Discarding, now);
+        }
+        phase if phase.is_exporting() => {
+            migration.failure = "the export was aborted".into();
+            enter(migration, Phase::ExportUndoing, now);
+        }
+        Phase::Discarding | Phase::Forwarding | Phase::ExportUndoing | Phase::ExportStopped => {}
+        Phase::Watching | Phase::Completed => {
+            let message = "too late: the cutover is complete; `bristlecone migrate export` moves the namespace back";
+            return Err(reply::failed_precondition(message));
+        }
+        _ => return Err(wrong_phase(migration, "aborted")),
+    }
+    Ok(())
+}
+
+fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNanos) -> Result<(), Rejection> {
+    let (from, to) = (step.from(), step.to());
+    let next_attempt = attempt + u64::from(to == Phase::Preparing);
+    if (migration.phase(), migration.attempt) == (to, next_attempt) {
+        return Ok(());
+    }
+    if (migration.phase(), migration.attempt) != (from, attempt) || !from.leads_to(to) {
+        return Err(ended());
+    }
+    migration.attempt = next_attempt;
+    if let Some(cutover) = migration.cutover.as_mut().filter(|_| from.pauses_writes() && !to.pauses_writes()) {
+        cutover.pause = cutover.paused.map(|since| duration(now.saturating_sub(nanos(&since))));
+    }
+    match to {
+        Phase::Preparing => {
+            let cutover = migration.cutover.as_mut().filter(|it| it.finished.is_none()).ok_or_else(ended)?;
+            cutover.attempts += 1;
+            migration.has_paused_schedules = true;
+        }
+        Phase::Paused => migration.cutover.get_or_insert_default().paused = Some(timestamp(now)),
+        Phase::Copying if !step.failure.is_empty() => end_cutover(migration, step.failure, now),
+        Phase::Watching => {
+            // They stay paused for good.
+            migration.has_paused_schedules = false;
+            // From now on, a direct write is one that this cluster lacks.
+            migration.findings.retain(|finding| finding.kind() == finding::Kind::Note);
+            end_cutover(migration, String::new(), now);
+        }
+        Phase::ExportUndoing => migration.failure = step.failure,
+        Phase::Completed | Phase::ExportStopped => migration.erase_credentials(),
+        _ => {}
+    }
+    enter(migration, to, now);
+    Ok(())
+}
+
+fn end_cutover(migration: &mut Migration, failure: String, now: UnixNanos) {
+    if let Some(cutover) = migration.cutover.as_mut().filter(|cutover| cutover.finished.is_none()) {
+        (cutover.finished, cutover.failure) = (Some(timestamp(now)), failure);
+    }
+}
+
+fn enter(migration: &mut Migration, phase: Phase, now: UnixNanos) {
+    migration.set_phase(phase);
+    migration.changed = Some(timestamp(now));
+    let is_over = !phase.is_importing();
+    if let Some(asked) = migration.verification.as_mut().filter(|asked| is_over && asked.finished.is_none()) {
+        (asked.finished, asked.failure) = (Some(timestamp(now)), "the copying has ended".into());
+    }
+}
+
+/// Returns whether a job still has to do something in Temporal.
+fn has_remote_work(migration: &Migration) -> bool {
+    let phase = migration.phase();
+    phase.is_importing() || phase.is_exporting() || phase == Phase::ExportUndoing || migration.has_paused_schedules
+}
+
+fn wrong_phase(migration: &Migration, action: &str) -> Rejection {
+    let phase = migration.phase().label();
+    reply::failed_precondition(format!("the namespace cannot be {action} while its migration is in the phase {phase}"))
+}
+
+fn ended() -> Rejection {
+    reply::plain(code::ABORTED, "the migration has moved on")
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::node::Done;
+
+    use super::*;
+
+    const CUTOVER: [Phase; 5] = [Phase::Copying, Phase::Preparing, Phase::Draining, Phase::Paused, Phase::Sealed];
+
+    fn step(migration: &mut Migration, attempt: u64, from: Phase, to: Phase) -> Result<(), i32> {
+        let step = Advance { from: from.into(), to: to.into(), failure: String::new() };
+        edit(migration, attempt, Kind::Advance(step), 0).map_err(|rejection| rejection.code)
+    }
+
+    fn seal(migration: &mut Migration) {
+        edit(migration, 0, Kind::RequestCutover(Cutover::default()), 0).expect("it is copying");
+        for pair in CUTOVER.windows(2) {
+            let attempt = migration.attempt;
+            step(migration, attempt, pair[0], pair[1]).expect("the next phase");
+            step(migration, attempt, pair[0], pair[1]).expect("a repetition");
+        }
+    }
+
+    #[test]
+    fn an_attempt_that_was_rolled_back_cannot_commit() {
+        let mut migration = Migration { phase: Phase::Copying.into(), attempt: 1, ..Migration::default() };
+        seal(&mut migration);
+        step(&mut migration, 2, Phase::Sealed, Phase::Copying).expect("a rollback");
+        seal(&mut migration);
+        assert_eq!(step(&mut migration, 2, Phase::Sealed, Phase::Watching), Err(code::ABORTED));
+        assert_eq!(step(&mut migration, 3, Phase::Sealed, Phase::Watching), Ok(()));
+        assert_eq!(step(&mut migration, 3, Phase::Sealed, Phase::Copying), Err(code::ABORTED));
+        assert!(edit(&mut migration, 0, Kind::Abort(Done {}), 0).is_err(), "the commit is final");
+    }
+
+    #[test]
+    fn an_abort_prevents_the_commit_and_remembers_the_schedules() {
+        let mut migration = Migration { phase: Phase::Copying.into(), attempt: 1, ..Migration::default() };
+        seal(&mut migration);
+        edit(&mut migration, 0, Kind::Abort(Done {}), 0).expect("not committed yet");
+        assert_eq!(step(&mut migration, 2, Phase::Sealed, Phase::Watching), Err(code::ABORTED));
+        assert!(migration.has_paused_schedules);
+    }
+}

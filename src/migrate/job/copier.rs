@@ -1,0 +1,356 @@
+//! Copies the marked entities.
+//!
+//! # Contract
+//! The mark is read before Temporal, and cleared only if it has not changed since. The runs that an event names are
+//! marked before the event is imported, because it is never read again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bristlecone_engine::routing::ImportMode;
+use bristlecone_machine::reply::code;
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::{AddMark, EntityId, ImportProgress, Rejection};
+use bristlecone_proto::migration::{Finding, finding};
+use bristlecone_proto::node::mark_page::Item;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use prost::Message;
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, sleep};
+
+use super::report::{Activity, LIST_MAX, found};
+use super::session::Session;
+use super::{Error, HISTORY_KIB_MAX, Result, call_deadline};
+use crate::source::{self, Relative, Run, Source};
+
+/// The pause between two passes, in which the changes of a busy workflow add up to one copy.
+const PASS_PAUSE: Duration = Duration::from_millis(500);
+const PAGE_SIZE: u32 = 500;
+/// The backlog is counted up to this number in each shard.
+const COUNT_MAX: u64 = 10_000;
+/// The entities that are copied at a time, and the same during a cutover.
+pub(super) const CONCURRENCY: usize = 8;
+pub(super) const URGENT_CONCURRENCY: usize = 48;
+/// How long an entity that cannot move is left alone.
+const REFUSED_DELAY: Duration = Duration::from_secs(10);
+/// A run is left alone for a second for each MiB of its history, up to this many.
+const LARGE_DELAY_SECONDS_MAX: u64 = 30;
+const DELAYS_MAX: usize = 10_000;
+
+/// Why and until when a marked entity is left alone.
+#[derive(Debug, Clone)]
+pub(super) struct Delay {
+    until: Instant,
+    refusal: Option<Finding>,
+}
+
+/// What a pass over the marks has left.
+#[derive(Debug, Default)]
+pub(super) struct Pass {
+    /// The marks that it found.
+    pub marks: usize,
+    /// Why one of them could not be cleared, although it may be later.
+    pub obstacle: Option<String>,
+    failure: Option<Error>,
+    refused: Vec<Finding>,
+}
+
+/// The outcome of copying an entity.
+#[derive(Debug, Default)]
+pub(super) struct Copied {
+    /// Why it must be copied again, whether or not anything marks it.
+    pub unsettled: Option<String>,
+    /// The size of the largest history that was read.
+    history_bytes: u64,
+}
+
+/// The copying of one workflow id.
+struct Workflow<'a> {
+    session: &'a Session<'a>,
+    source: Source,
+    entity: &'a EntityId,
+    mark: u64,
+    /// The runs that are copied, and so need no mark if another of them names them.
+    run_ids: Vec<String>,
+}
+
+impl Session<'_> {
+    /// Makes one pass after another.
+    pub async fn keep_copying(&self) -> Infallible {
+        loop {
+            if let Err(error) = self.pass(false).await {
+                self.note(Activity::Copy, Some(&error));
+            }
+            sleep(PASS_PAUSE).await;
+        }
+    }
+
+    /// Copies each marked entity once. A pass that `is_urgent` leaves none alone.
+    pub async fn pass(&self, is_urgent: bool) -> Result<Pass> {
+        self.delays.lock().retain(|_, delay| !is_urgent && delay.until > Instant::now());
+        let (mut pass, mut after) = (Pass::default(), String::new());
+        loop {
+            let page = self.ctx.data.marks(&self.id, &after, PAGE_SIZE, COUNT_MAX, call_deadline()).await?;
+            self.board.lock().progress.backlog = page.count;
+            let Some(last) = page.items.last() else { break };
+            after.clone_from(&last.encoded_id);
+            pass.marks += page.items.len();
+            let is_last = page.count <= page.items.len() as u64;
+            let copies = stream::iter(page.items).map(|item| self.copy_marked(item));
+            let outcomes: Vec<_> =
+                copies.buffer_unordered(if is_urgent { URGENT_CONCURRENCY } else { CONCURRENCY }).collect().await;
+            outcomes.into_iter().for_each(|outcome| pass.add(outcome));
+            if is_last {
+                break;
+            }
+        }
+        pass.refused.sort_by(|a, b| a.subject.cmp(&b.subject));
+        self.board.lock().refused = std::mem::take(&mut pass.refused);
+        self.note(Activity::Copy, pass.failure.as_ref());
+        if pass.failure.is_some() {
+            // A run may use a search attribute that is newer than the settings.
+            self.refresh().await?;
+        }
+        Ok(pass)
+    }
+
+    /// Copies a marked entity, unless it is left alone. Returns why it is unsettled.
+    async fn copy_marked(&self, item: Item) -> Result<Option<String>> {
+        let delay = self.delays.lock().get(&item.encoded_id).cloned();
+        if let Some(Delay { refusal, .. }) = delay {
+            return refusal.map_or(Ok(None), |it| Err(Error::Refused { subject: it.subject, message: it.message }));
+        }
+        let (mark, (kind, business_id)) = (item.mark.unwrap_or_default(), EntityKind::decode(&item.encoded_id));
+        let entity = self.entity(kind, business_id);
+        let outcome = self.copy(&entity, mark.runs.into_keys().collect(), mark.counter).await;
+        let (time, refusal) = match &outcome {
+            Ok(copied) => (Duration::from_secs((copied.history_bytes >> 20).min(LARGE_DELAY_SECONDS_MAX)), None),
+            Err(Error::Refused { subject, message }) => {
+                (REFUSED_DELAY, Some(found(finding::Kind::Refused, subject, message, None)))
+            }
+            Err(Error::Failed(_)) => (Duration::ZERO, None),
+        };
+        if !time.is_zero() && self.delays.lock().len() < DELAYS_MAX {
+            self.delays.lock().insert(item.encoded_id.clone(), Delay { until: Instant::now() + time, refusal });
+        }
+        let unsettled = outcome?.unsettled;
+        if unsettled.is_none() {
+            self.ctx.router.clear_mark(&entity, mark.counter, call_deadline()).await?;
+        }
+        Ok(unsettled.map(|reason| format!("{}: {reason}", subject(&entity))))
+    }
+
+    /// Copies a schedule, or a workflow's current run and the `named` ones. `mark` is the counter that the caller has
+    /// read, or 0 if it will add a mark unless the outcome is settled.
+    pub async fn copy(&self, entity: &EntityId, named: Vec<String>, mark: u64) -> Result<Copied> {
+        match entity.kind() {
+            EntityKind::Workflow => {
+                let workflow = Workflow { session: self, source: self.source().await?, entity, mark, run_ids: named };
+                workflow.copy().await
+            }
+            EntityKind::Schedule => self.copy_schedule(entity, mark).await,
+            EntityKind::Activity | EntityKind::NexusOperation => {
+                Err(Error::Refused { subject: subject(entity), message: "a standalone execution cannot move".into() })
+            }
+        }
+    }
+
+    /// Marks an entity, with runs that may not be its current one.
+    pub async fn mark(&self, entity: &EntityId, run_ids: Vec<String>) -> Result<()> {
+        let mark = AddMark { run_ids, is_from_gateway: false };
+        if self.ctx.router.add_mark(entity, mark, call_deadline()).await? {
+            return Ok(());
+        }
+        Err(Error::Failed("the namespace is no longer being copied".into()))
+    }
+
+    /// Marks runs. An empty run id means the current run.
+    pub async fn mark_all(&self, runs: Vec<Relative>) -> Result<()> {
+        let mut by_workflow: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for Relative { workflow_id, run_id } in runs {
+            by_workflow.entry(workflow_id).or_default().extend(Some(run_id).filter(|id| !id.is_empty()));
+        }
+        let marks = stream::iter(by_workflow).map(|(workflow_id, run_ids)| async move {
+            self.mark(&self.entity(EntityKind::Workflow, &workflow_id), run_ids.into_iter().collect()).await
+        });
+        marks.buffer_unordered(URGENT_CONCURRENCY).try_collect().await
+    }
+
+    /// Returns what the copy has of a run. An empty id means the current run.
+    pub async fn inspect(&self, entity: &EntityId, run_id: &str) -> Result<ImportProgress> {
+        Ok(self.ctx.router.inspect_import(entity, run_id, call_deadline()).await?)
+    }
+
+    /// Waits for the memory to read a run's history. A larger one is read in pages.
+    pub async fn memory_for(&self, run: &Run) -> Option<SemaphorePermit<'_>> {
+        let kib = u32::try_from(run.history_bytes >> 10).unwrap_or(u32::MAX);
+        self.memory.acquire_many(kib.min(HISTORY_KIB_MAX / 2)).await.ok()
+    }
+}
+
+impl Workflow<'_> {
+    async fn copy(mut self) -> Result<Copied> {
+        let (session, entity) = (self.session, self.entity);
+        let local = session.inspect(entity, "").await?;
+        if self.mark == 0 && local.mark.is_some() {
+            return Ok(Copied::unsettled("it is marked"));
+        }
+        let current = self.source.read_run(entity.business_id(), "").await?;
+        let current_id = current.as_ref().map(|run| run.run_id.clone()).unwrap_or_default();
+        // The copy's current run must close before the next one can open.
+        self.run_ids.retain(|id| *id != local.current_run_id);
+        self.run_ids.insert(0, local.current_run_id.clone());
+        self.run_ids.retain(|id| !id.is_empty() && *id != current_id);
+        let earlier = self.run_ids.clone();
+        self.run_ids.push(current_id.clone());
+        let mut copied = Copied::default();
+        for run_id in earlier {
+            let known = session.inspect(entity, &run_id).await?;
+            match self.source.read_run(entity.business_id(), &run_id).await? {
+                None if known.next_event_id > 1 => session.ctx.router.remove_copy(entity, &run_id, self.mark).await?,
+                None => {}
+                Some(run) if run.is_open() => return Ok(Copied::unsettled("a new run began while it was read")),
+                Some(run) => copied.add(self.copy_run(run, &known, false).await?),
+            }
+        }
+        if let Some(run) = current {
+            let is_new = local.current_run_id != current_id;
+            let known = if is_new { session.inspect(entity, &current_id).await? } else { local };
+            copied.add(self.copy_run(run, &known, is_new).await?);
+        }
+        Ok(copied)
+    }
+
+    /// Imports what the copy, which is `known`, lacks of a run.
+    async fn copy_run(&self, run: Run, known: &ImportProgress, becomes_current: bool) -> Result<Copied> {
+        let mut copied = Copied { unsettled: self.source.unsettled(&run).await?, history_bytes: 0 };
+        let is_same = (known.transitions, known.next_event_id) == (run.transitions, run.next_event_id);
+        let mut is_waiting = known.is_unsettled;
+        let is_recent = run.close_time.is_some_and(|time| nanos(&time) >= self.session.horizon());
+        if !run.is_open() && copied.unsettled.is_none() && (self.mark != 0 || is_recent) {
+            self.mark_waiting(&run).await?;
+        }
+        // Without a mark, a crash after the import would forget that the run is unsettled.
+        let is_recorded = self.mark != 0 || copied.unsettled.is_none();
+        if is_recorded && (!known.exists || !is_same || becomes_current) {
+            copied.history_bytes = u64::try_from(run.history_bytes).unwrap_or(0);
+            match self.import(&run, known.next_event_id).await? {
+                Ok(progress) => is_waiting = progress.is_unsettled,
+                Err(rejection) => return Copied::rejected(self.entity, rejection),
+            }
+        }
+        if is_waiting {
+            copied.unsettled = Some("it waits for Temporal to deliver a message or to start a child".into());
+        }
+        Ok(copied)
+    }
+
+    /// Imports a run's events from `first` on, and its state. The inner error is the shard's.
+    async fn import(&self, run: &Run, first: i64) -> Result<std::result::Result<ImportProgress, Rejection>> {
+        let session = self.session;
+        let _memory = session.memory_for(run).await;
+        let mut import =
+            session.ctx.router.begin_import(self.entity, &run.run_id, ImportMode::Copy { mark: self.mark });
+        let mut history = self.source.history(run, first);
+        while let Some(batches) = history.next().await? {
+            let mut relatives = Vec::new();
+            for event in batches.iter().flat_map(|batch| &batch.events) {
+                self.examine(event, &mut relatives);
+            }
+            self.mark_relatives(relatives).await?;
+            for batch in batches {
+                session.board.lock().progress.bytes_copied += batch.encoded_len() as u64;
+                if let Err(rejection) = import.push(batch).await {
+                    return Ok(Err(rejection));
+                }
+            }
+        }
+        let mut relatives = Vec::new();
+        for event in &run.state.buffered_events {
+            self.examine(event, &mut relatives);
+        }
+        self.mark_relatives(relatives).await?;
+        Ok(import.finish(run.state.clone()).await)
+    }
+
+    /// Marks the parent and the children that a closed run has affected by now, unless their copies are closed too.
+    /// Temporal changes them without changing this run again.
+    async fn mark_waiting(&self, run: &Run) -> Result<()> {
+        let mut waiting = Vec::new();
+        for relative in run.relatives() {
+            let known =
+                self.session.inspect(&self.session.entity(EntityKind::Workflow, &relative.workflow_id), "").await?;
+            if known.is_current_open || !known.exists {
+                waiting.push(relative);
+            }
+        }
+        self.session.mark_all(waiting).await
+    }
+
+    /// Notes who caused a new event, and adds the runs that it names to `relatives`.
+    fn examine(&self, event: &HistoryEvent, relatives: &mut Vec<Relative>) {
+        let session = self.session;
+        session.suspect(self.entity.business_id(), event, false);
+        if event.event_time.as_ref().is_none_or(|time| nanos(time) >= session.horizon()) {
+            relatives.extend(source::relatives(&session.id, event));
+            let own = |run_id: &str| Relative { workflow_id: self.entity.business_id().into(), run_id: run_id.into() };
+            relatives.extend(source::linked_run_id(event).map(own));
+        }
+    }
+
+    async fn mark_relatives(&self, mut relatives: Vec<Relative>) -> Result<()> {
+        let own_id = self.entity.business_id();
+        relatives.retain(|it| it.workflow_id != own_id || !(it.run_id.is_empty() || self.run_ids.contains(&it.run_id)));
+        self.session.mark_all(relatives).await
+    }
+}
+
+impl Copied {
+    pub fn unsettled(reason: &str) -> Self {
+        Self { unsettled: Some(reason.to_owned()), history_bytes: 0 }
+    }
+
+    /// Returns the outcome of an import that the shard has rejected.
+    pub fn rejected(entity: &EntityId, rejection: Rejection) -> Result<Self> {
+        match rejection.code {
+            // Another import came first.
+            code::ABORTED => Ok(Self::unsettled(&rejection.message)),
+            code::INVALID_ARGUMENT | code::FAILED_PRECONDITION | code::ALREADY_EXISTS => {
+                Err(Error::Refused { subject: subject(entity), message: rejection.message })
+            }
+            _ => Err(rejection.into()),
+        }
+    }
+
+    fn add(&mut self, other: Self) {
+        self.unsettled = self.unsettled.take().or(other.unsettled);
+        self.history_bytes = self.history_bytes.max(other.history_bytes);
+    }
+}
+
+impl Pass {
+    fn add(&mut self, outcome: Result<Option<String>>) {
+        match outcome {
+            Ok(unsettled) => self.obstacle = self.obstacle.take().or(unsettled),
+            Err(Error::Refused { subject, message }) if self.refused.len() < LIST_MAX => {
+                self.refused.push(found(finding::Kind::Refused, &subject, &message, None));
+            }
+            Err(Error::Refused { .. }) => {}
+            Err(error @ Error::Failed(_)) => (self.obstacle, self.failure) = (Some(error.to_string()), Some(error)),
+        }
+    }
+}
+
+/// Returns how findings refer to an entity.
+pub(super) fn subject(entity: &EntityId) -> String {
+    let kind = match entity.kind() {
+        EntityKind::Workflow => "workflow",
+        EntityKind::Schedule => "schedule",
+        EntityKind::Activity => "activity",
+        EntityKind::NexusOperation => "Nexus operation",
+    };
+    format!("{kind} {}", entity.business_id())
+}

@@ -1,0 +1,184 @@
+//! Copies namespaces from Temporal, and cuts them over. `docs/internals/migration.md` explains why that is safe.
+//!
+//! # Contract
+//! The job runs on the metadata leader, and is idle in a held cluster and in a clone. All of its progress is in the
+//! migration's record, the copies and their marks, so any of its futures may be dropped at any time.
+
+mod copier;
+mod cutover;
+mod report;
+mod schedules;
+mod session;
+mod start;
+mod status;
+mod sweep;
+mod verify;
+mod writers;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_engine::metadata::{Meta, MetaView};
+use bristlecone_engine::routing::{HistoryClient, NamespaceData, Router, VisibilityClient};
+use bristlecone_machine::reply;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::{Options, Phase};
+use bristlecone_proto::record::{Namespace, TemporalEndpoint};
+use bristlecone_storage::runtime::Clock;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use self::session::Session;
+pub use self::status::{sample, summary, warnings};
+use crate::source;
+use crate::temporal::Dialer;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How much history all migrations together may read at a time, in KiB. It takes several times that when decoded.
+const HISTORY_KIB_MAX: u32 = 16 << 10;
+
+/// What a migration needs of its node. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Context {
+    /// Has the migration records.
+    pub meta: Meta,
+    /// Writes copies and marks.
+    pub router: Router,
+    /// Reads the copies' histories.
+    pub history: HistoryClient,
+    /// Lists marks, and fences shards.
+    pub data: Arc<NamespaceData>,
+    /// Lists the copies.
+    pub visibility: Arc<VisibilityClient>,
+    /// Connects to Temporal.
+    pub dialer: Arc<dyn Dialer>,
+    /// The wall clock. It decides what is reported, and never who owns a namespace.
+    pub clock: Arc<dyn Clock>,
+}
+
+/// What a [`Session`] is set up for. It is replaced when this changes.
+#[derive(Debug, Clone, PartialEq)]
+struct Assignment {
+    endpoint: TemporalEndpoint,
+    options: Options,
+    started: prost_types::Timestamp,
+    is_importing: bool,
+}
+
+/// Why a step has failed.
+#[derive(Debug, Clone, thiserror::Error)]
+enum Error {
+    /// The same step may succeed later.
+    #[error("{0}")]
+    Failed(String),
+    /// Something cannot move until the operator acts.
+    #[error("{subject}: {message}")]
+    Refused { subject: String, message: String },
+}
+
+type Result<T> = std::result::Result<T, Error>;
+
+impl Context {
+    /// Runs the job until the node stops.
+    pub async fn run(self) {
+        let (mut views, mut leadership) = (self.meta.watch(), self.meta.group().leadership());
+        let memory = Semaphore::new(HISTORY_KIB_MAX as usize);
+        let (mut sessions, mut served) = (FuturesUnordered::new(), BTreeSet::new());
+        loop {
+            let view = views.borrow_and_update().clone();
+            let leads = leadership.borrow_and_update().is_local;
+            for entry in view.namespaces().take_while(|_| leads) {
+                if let Some(assignment) = assignment(&view, &entry.record)
+                    && served.insert(entry.record.id.clone())
+                {
+                    sessions.push(self.serve(entry.record.clone(), assignment, &memory));
+                }
+            }
+            tokio::select! {
+                biased;
+                Some(id) = sessions.next() => {
+                    served.remove(&id);
+                }
+                Ok(()) = views.changed() => {}
+                Ok(()) = leadership.changed() => {}
+                else => return,
+            }
+        }
+    }
+
+    /// Checks that the job would act on a request.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if the cluster is held, or is a clone.
+    pub fn check_runs(&self) -> std::result::Result<(), Rejection> {
+        let view = self.meta.view();
+        match view.hold() {
+            Some(hold) => Err(reply::failed_precondition(hold.rejection().message)),
+            None if view.is_clone() => Err(reply::failed_precondition("a clone takes no part in migrations")),
+            None => Ok(()),
+        }
+    }
+
+    /// Works on a namespace for as long as this node has that assignment. Returns the namespace's id.
+    async fn serve(&self, namespace: Namespace, assigned: Assignment, memory: &Semaphore) -> String {
+        let session = Session::new(self, &namespace, assigned.clone(), memory);
+        let (mut views, mut leadership) = (self.meta.watch(), self.meta.group().leadership());
+        let has_changed = |view: &Arc<MetaView>| {
+            let entry = view.namespace_by_id(&namespace.id);
+            entry.and_then(|entry| assignment(view, &entry.record)).as_ref() != Some(&assigned)
+        };
+        tokio::select! {
+            biased;
+            () = async { drop(views.wait_for(has_changed).await) } => {}
+            () = async { drop(leadership.wait_for(|leadership| !leadership.is_local).await) } => {}
+            never = session.keep_reporting() => match never {},
+            never = session.drive() => match never {},
+        }
+        // The watches also end when the node stops, and the caller must not spin then.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        namespace.id.clone()
+    }
+}
+
+/// Returns the metadata leader's work on a namespace, if it has any.
+fn assignment(view: &MetaView, namespace: &Namespace) -> Option<Assignment> {
+    let migration = namespace.migration.as_deref().filter(|_| namespace.deleted.is_none())?;
+    let phase = migration.phase();
+    let has_work = phase.is_importing() || phase == Phase::Watching || migration.has_paused_schedules;
+    (has_work && !view.is_held() && !view.is_clone()).then(|| Assignment {
+        endpoint: migration.endpoint.clone().unwrap_or_default(),
+        options: migration.options.unwrap_or_default(),
+        started: migration.started.unwrap_or_default(),
+        is_importing: phase.is_importing(),
+    })
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        Self::Failed(rejection.message)
+    }
+}
+
+impl From<source::Error> for Error {
+    fn from(error: source::Error) -> Self {
+        match error {
+            source::Error::Refused(finding) => {
+                Self::Refused { message: report::message_of(&finding), subject: finding.subject }
+            }
+            other => Self::Failed(other.to_string()),
+        }
+    }
+}
+
+impl From<tonic::Status> for Error {
+    fn from(status: tonic::Status) -> Self {
+        source::Error::Call(status).into()
+    }
+}
+
+fn call_deadline() -> Instant {
+    Instant::now() + CALL_TIMEOUT
+}

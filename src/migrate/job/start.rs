@@ -1,0 +1,103 @@
+//! Begins a migration, on the node that the operator called.
+
+use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::time::{duration, timestamp};
+use bristlecone_proto::Feature;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::{Migration, Options, StartMigrationRequest};
+use bristlecone_proto::node::migration_change::{Begin, Kind};
+use bristlecone_proto::node::{DeleteNamespace, meta_call};
+use bristlecone_proto::record::{FormerNamespace, Namespace};
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use tokio::time::{Instant, timeout_at};
+
+use super::Context;
+use crate::source::{self, Source};
+use crate::temporal::Client;
+
+/// The default of `Options.rate`.
+const RATE_DEFAULT: u32 = 200;
+/// How long a namespace that is being replaced can be undeleted if this node fails meanwhile: a day.
+const UNDELETE_NANOS: i64 = 86_400_000_000_000;
+
+impl Context {
+    /// Creates the held namespace, or changes the credentials and the rate of its migration. Returns the namespace.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if Temporal cannot be read, or a namespace of that name has data here. `UNAVAILABLE` if
+    /// the cluster cannot commit.
+    pub async fn start(&self, request: StartMigrationRequest, deadline: Instant) -> Result<Namespace, Rejection> {
+        self.meta.catch_up().await?;
+        self.meta.view().require(Feature::Migration, "a migration")?;
+        self.check_runs()?;
+        let endpoint = request.source.unwrap_or_default();
+        let connection = self.dialer.dial(&endpoint).map_err(|status| reply::invalid_argument(status.message()))?;
+        let unreadable = |problem: String| {
+            let (name, address) = (&request.namespace, &endpoint.address);
+            reply::failed_precondition(format!("cannot copy namespace {name} from Temporal at {address}: {problem}"))
+        };
+        let source =
+            timeout_at(deadline, Source::open(Client::new(connection, &request.namespace), request.public_api))
+                .await
+                .map_err(|_| unreadable("it did not respond in time".into()))?
+                .map_err(|error: source::Error| unreadable(error.to_string()))?;
+        let rate = if request.rate == 0 { RATE_DEFAULT } else { request.rate };
+        let options = Some(Options { rate, uses_public_api: request.public_api, ..Options::default() });
+        let migration = Migration { endpoint: Some(endpoint), options, ..Migration::default() };
+        let namespace = Namespace {
+            migration: Some(Box::new(migration)),
+            created: Some(timestamp(self.clock.wall())),
+            ..source.namespace().clone()
+        };
+        let local = self.meta.view().namespace(&namespace.name).map(|entry| entry.record.clone());
+        let replaces = match local.filter(|local| local.id != namespace.id) {
+            Some(local) => self.retire(local, deadline).await?,
+            None => String::new(),
+        };
+        let begin = Kind::Begin(Begin { namespace: Some(namespace), replaces });
+        self.meta.change_migration("", 0, begin, deadline).await
+    }
+
+    /// Deletes a namespace if it is empty, and returns its id. A write that races with this keeps the namespace.
+    async fn retire(&self, mut namespace: Namespace, deadline: Instant) -> Result<String, Rejection> {
+        let (id, name) = (namespace.id.clone(), namespace.name.clone());
+        let in_use = || {
+            reply::failed_precondition(format!(
+                "namespace {name} exists in this cluster and is not empty; delete it first: temporal operator \
+                 namespace delete --namespace {name}"
+            ))
+        };
+        if namespace.migration_phase().is_held() {
+            return Err(reply::failed_precondition(format!(
+                "namespace {name} belongs to another migration; end that with `bristlecone migrate abort`, and then \
+                 the same with --stop-forwarding"
+            )));
+        }
+        if !self.is_empty(&id, deadline).await? {
+            return Err(in_use());
+        }
+        if namespace.deleted.is_none() {
+            namespace.former = Some(FormerNamespace { name: name.clone(), state: namespace.state });
+            namespace.set_state(NamespaceState::Deleted);
+            namespace.deleted = Some(timestamp(self.clock.wall()));
+            namespace.delete_delay = Some(duration(UNDELETE_NANOS));
+            let delete = DeleteNamespace { namespace: Some(namespace), allow_targets: false };
+            self.meta.call(meta_call::Kind::DeleteNamespace(delete), deadline).await?;
+        }
+        let is_empty = match self.data.fence_shards(&id, deadline).await {
+            Ok(()) => self.is_empty(&id, deadline).await,
+            Err(rejection) => Err(rejection),
+        };
+        if is_empty == Ok(true) {
+            return Ok(id);
+        }
+        self.meta.call(meta_call::Kind::UndeleteNamespace(id), deadline).await?;
+        Err(is_empty.map_or_else(|rejection| reply::plain(code::UNAVAILABLE, rejection.message), |_| in_use()))
+    }
+
+    /// Returns whether a namespace has no run and no schedule.
+    async fn is_empty(&self, namespace_id: &str, deadline: Instant) -> Result<bool, Rejection> {
+        let remains = self.data.remains(namespace_id, 1, deadline).await?;
+        Ok(remains.items.iter().all(|item| item.run_id.is_empty()))
+    }
+}

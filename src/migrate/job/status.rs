@@ -1,0 +1,99 @@
+//! What operators are told about a migration: its summary, its warnings and its gauges.
+
+use bristlecone_base::prometheus::SampledGauges;
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_proto::migration::finding::Kind;
+use bristlecone_proto::migration::{Finding, Migration, Phase};
+use bristlecone_storage::runtime::UnixNanos;
+
+use super::report::time_of;
+
+/// How long a write that Temporal accepted after the cutover remains a warning: a day.
+const LATE_WRITE_NANOS: i64 = 86_400_000_000_000;
+
+/// Says who owns the namespace, and what happens next.
+pub fn summary(migration: &Migration) -> String {
+    let address = migration.address();
+    let is_copied = migration.progress.as_ref().is_some_and(|progress| progress.is_first_pass_done);
+    let is_requested = migration.cutover.as_ref().is_some_and(|cutover| cutover.finished.is_none());
+    let remote = |next: &str| format!("Temporal at {address} owns the namespace. {next}");
+    let local = |next: &str| format!("This cluster owns the namespace. {next}");
+    match migration.phase() {
+        Phase::Copying if is_requested => remote("A cutover was requested, and begins after a full comparison."),
+        Phase::Copying if is_copied => remote(
+            "Its calls are forwarded, and the copy follows it. Point all clients and workers at this cluster, and \
+             then run `bristlecone migrate cutover`.",
+        ),
+        Phase::Copying => remote("It is being copied. Clients and workers can already use this cluster's address."),
+        Phase::Preparing => remote("The cutover is pausing its schedules."),
+        Phase::Draining => remote("The cutover is waiting for the workers' polls to end."),
+        Phase::Paused | Phase::Sealed => remote("Calls wait while the cutover copies the last changes."),
+        Phase::Watching => local(&format!("Temporal at {address} is watched for clients that still write there.")),
+        Phase::Completed => local(&format!("It was moved from Temporal at {address}.")),
+        Phase::Discarding => remote("The migration was aborted. Calls are forwarded, and the copy is being deleted."),
+        Phase::Forwarding => remote(
+            "The migration was aborted, but calls are still forwarded. Point all clients and workers at Temporal, \
+             and then run `bristlecone migrate abort --stop-forwarding`.",
+        ),
+        Phase::ExportCopying => local(&format!("Its closed runs are being exported to Temporal at {address}.")),
+        Phase::ExportDraining | Phase::ExportQuiescing => local("The export is waiting for running tasks to end."),
+        Phase::ExportHeld => local("Calls wait while the export copies the open runs."),
+        Phase::Exported => remote(
+            "The export is complete. Point all clients and workers at Temporal, and then run `bristlecone migrate \
+             abort --stop-forwarding`, which deletes the namespace here.",
+        ),
+        Phase::ExportUndoing => local(&format!("The export is being undone: {}", migration.failure)),
+        Phase::ExportStopped => local(&format!("The export has stopped: {}", migration.failure)),
+        Phase::Restoring => local("It is held until its restore from a backup is complete."),
+        Phase::Unspecified => "This version does not know the migration's phase.".into(),
+    }
+}
+
+/// Describes each migration that needs an operator's attention at the time `now`.
+pub fn warnings(view: &MetaView, now: UnixNanos) -> Vec<String> {
+    let namespaces = view.namespaces().filter(|entry| !entry.is_deleted());
+    let warnings = namespaces.filter_map(|entry| {
+        let migration = entry.record.migration.as_deref()?;
+        let late_write = || late_write(migration, now).map(|it| format!("{} {}", it.subject, it.message));
+        let problem = obstacle(migration).or_else(late_write)?;
+        Some(format!("migration of namespace {}: {problem}", entry.record.name))
+    });
+    warnings.collect()
+}
+
+/// Adds the gauges of all migrations to the current round.
+pub fn sample(gauges: &mut SampledGauges, view: &MetaView, now: UnixNanos) {
+    for entry in view.namespaces().filter(|entry| !entry.is_deleted()) {
+        let Some(migration) = entry.record.migration.as_deref() else { continue };
+        let (phase, progress) = (migration.phase(), migration.progress.clone().unwrap_or_default());
+        let mut set = |name, value: f64| gauges.max(&entry.metrics, name, [&[], &[]], value);
+        if late_write(migration, now).is_some() {
+            set("migration_late_writes", 1.0);
+        }
+        if phase.is_importing() || phase.is_exporting() || migration.has_paused_schedules {
+            set("migration_runs_total", progress.runs_total as f64);
+            set("migration_runs_copied", progress.runs_copied as f64);
+            set("migration_backlog", progress.backlog as f64);
+            set("migration_blocked", f64::from(u8::from(obstacle(migration).is_some())));
+            set("migration_paused", f64::from(u8::from(phase.pauses_polls())));
+        }
+    }
+}
+
+/// Returns what keeps a migration from making progress.
+fn obstacle(migration: &Migration) -> Option<String> {
+    let phase = migration.phase();
+    if !(phase.is_importing() || phase.is_exporting() || migration.has_paused_schedules) {
+        return None;
+    }
+    let error = migration.progress.as_ref().map(|progress| progress.error.clone()).filter(|error| !error.is_empty());
+    let refused = migration.findings.iter().find(|finding| finding.kind() == Kind::Refused);
+    error.or_else(|| refused.map(|finding| format!("{}: {}", finding.subject, finding.message)))
+}
+
+/// Returns a recent direct write that came too late to be copied.
+fn late_write(migration: &Migration, now: UnixNanos) -> Option<&Finding> {
+    let is_local = matches!(migration.phase(), Phase::Watching | Phase::Completed);
+    let since = now.saturating_sub(LATE_WRITE_NANOS);
+    migration.findings.iter().find(|it| is_local && it.kind() == Kind::DirectWriter && time_of(it) > since)
+}

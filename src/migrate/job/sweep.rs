@@ -1,0 +1,202 @@
+//! Sweeps: the first copy of everything, and later comparisons that find what no gateway has marked.
+//!
+//! # Contract
+//! After a sweep, every run and schedule that Temporal listed is either copied as of the sweep's start or later, or
+//! marked. A sweep repeats a step that fails, and marks an entity that it cannot copy.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_machine::schedule::{NAMESPACE_DIVISION, WORKFLOW_TYPE};
+use bristlecone_machine::time::timestamp;
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::migration::{Cutover, Migration, finding};
+use bristlecone_proto::record::Visibility;
+use bristlecone_query::Filter;
+use bristlecone_storage::runtime::UnixNanos;
+use bytes::Bytes;
+use futures::stream::{self, StreamExt};
+use tokio::time::{Instant, sleep};
+
+use super::copier::{CONCURRENCY, URGENT_CONCURRENCY};
+use super::report::{LIST_MAX, found, message_of};
+use super::session::{LAG_NANOS_MAX, Session};
+use super::{Error, Result, call_deadline};
+use crate::source::{Listed, Listing};
+
+/// The pause after a sweep is this multiple of its duration, and at least [`PAUSE_MIN`].
+pub(super) const PAUSE_FACTOR: u32 = 4;
+pub(super) const PAUSE_MIN: Duration = Duration::from_secs(3);
+/// How often the record is checked for a request during that pause.
+const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const PAGE_SIZE: u32 = 500;
+const OPEN_RUNS: &str = "ExecutionStatus IN ('Running', 'Paused')";
+
+/// A sweep that began after a cutover was requested.
+#[derive(Debug)]
+pub(super) struct Compared {
+    pub request: Cutover,
+    pub began: UnixNanos,
+}
+
+/// Which of the copies to list.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Copies {
+    Runs,
+    OpenRuns,
+    Schedules,
+}
+
+impl Session<'_> {
+    /// Sweeps now and then, and serves the requests for a verification, until a cutover is requested.
+    pub async fn sweep_until_cutover(&self) -> Compared {
+        loop {
+            let (migration, began, timer) = (self.migration(), self.ctx.clock.wall(), Instant::now());
+            self.sweep().await;
+            let resume_at = Instant::now() + (timer.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN);
+            if let Some(request) = migration.verification.as_ref().filter(|request| request.finished.is_none()) {
+                self.verify(migration.attempt, request.number).await;
+            }
+            if let Some(request) = migration.cutover.filter(|request| request.finished.is_none()) {
+                return Compared { request, began };
+            }
+            self.patiently(|| self.report()).await;
+            while Instant::now() < resume_at && !has_request(&self.migration()) {
+                sleep(REQUEST_CHECK_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn sweep(&self) {
+        let began = self.ctx.clock.wall();
+        self.patiently(|| self.refresh()).await;
+        self.count_runs().await;
+        // Temporal's listings do not show that an open run has changed, or that a run was deleted.
+        let mut after = Some(Bytes::new());
+        while let Some(position) = after {
+            let (runs, next) = self.patiently(|| self.copies(Copies::OpenRuns, position.clone())).await;
+            let entities = runs.into_iter().map(|run| self.entity(EntityKind::Workflow, &run.workflow_id));
+            let entities: Vec<EntityId> = entities.collect();
+            stream::iter(entities).for_each_concurrent(CONCURRENCY, |it| self.copy_or_mark(it, Vec::new())).await;
+            after = next;
+        }
+        // In this order, a run that closes meanwhile is in at least one listing.
+        self.copy_listed(Listing::Open).await;
+        let since = self.closed_listed.lock().map(|time| timestamp(time.saturating_sub(LAG_NANOS_MAX)));
+        self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince)).await;
+        *self.closed_listed.lock() = Some(began);
+        self.mark_schedules().await;
+        self.patiently(|| self.check_namespace()).await;
+        let is_first = !self.board.lock().progress.is_first_pass_done;
+        if is_first {
+            self.patiently(|| self.pass(false)).await;
+        }
+        self.count_runs().await;
+        self.board.lock().progress.is_first_pass_done = true;
+    }
+
+    /// Copies the listed runs that the copy lacks, or has as open although they are closed.
+    pub async fn copy_listed(&self, listing: Listing) {
+        let mut token = Some(Bytes::new());
+        while let Some(position) = token {
+            let (runs, next) = self.patiently(|| self.listed(listing, position.clone())).await;
+            let mut by_workflow: BTreeMap<String, Vec<Listed>> = BTreeMap::new();
+            for run in runs {
+                by_workflow.entry(run.workflow_id.clone()).or_default().push(run);
+            }
+            stream::iter(by_workflow).for_each_concurrent(CONCURRENCY, |(id, runs)| self.copy_missing(id, runs)).await;
+            token = next;
+        }
+    }
+
+    async fn copy_missing(&self, workflow_id: String, runs: Vec<Listed>) {
+        let entity = self.entity(EntityKind::Workflow, &workflow_id);
+        for run in runs {
+            let known = self.patiently(|| self.inspect(&entity, &run.run_id)).await;
+            if !known.exists || known.is_unsettled || (known.is_open && run.close_time.is_some()) {
+                self.copy_or_mark(entity.clone(), vec![run.run_id]).await;
+            }
+        }
+    }
+
+    /// Marks every schedule. They have no version, so only a mark keeps an older copy from replacing a newer one.
+    pub async fn mark_schedules(&self) {
+        let schedules = self.patiently(|| self.schedules()).await;
+        self.board.lock().progress.schedules_total = schedules.len() as u64;
+        let mark = |entity: EntityId| async move { self.patiently(|| self.mark(&entity, Vec::new())).await };
+        stream::iter(schedules).for_each_concurrent(URGENT_CONCURRENCY, mark).await;
+    }
+
+    /// Copies a workflow and its `named` runs now, or else leaves them to the copier, which reports what is wrong.
+    async fn copy_or_mark(&self, entity: EntityId, named: Vec<String>) {
+        let outcome = self.copy(&entity, named.clone(), 0).await;
+        if !outcome.is_ok_and(|copied| copied.unsettled.is_none()) {
+            self.patiently(|| self.mark(&entity, named.clone())).await;
+        }
+    }
+
+    /// Copies the deployments, and looks for what cannot move and belongs to no run or schedule.
+    async fn check_namespace(&self) -> Result<()> {
+        let mut checked = Vec::new();
+        match self.copy_metadata().await {
+            Err(Error::Refused { subject, message }) => {
+                checked.push(found(finding::Kind::Refused, &subject, &message, None));
+            }
+            outcome => outcome?,
+        }
+        for it in self.source().await?.check().await? {
+            let kind = if it.is_blocking { finding::Kind::Refused } else { finding::Kind::Note };
+            checked.push(found(kind, &it.subject, &message_of(&it), None));
+        }
+        checked.sort_by_key(|finding| finding.kind);
+        checked.truncate(LIST_MAX);
+        self.board.lock().checked = checked;
+        Ok(())
+    }
+
+    /// Updates the number of runs in Temporal. Not every visibility store can count.
+    async fn count_runs(&self) {
+        let Ok(source) = self.source().await else { return };
+        if let (Ok(open), Ok(closed)) =
+            (source.count_runs(Listing::Open).await, source.count_runs(Listing::Closed).await)
+        {
+            self.board.lock().progress.runs_total = open + closed;
+        }
+    }
+
+    /// Returns a page of Temporal's runs, and the position of the next one.
+    pub async fn listed(&self, listing: Listing, token: Bytes) -> Result<(Vec<Listed>, Option<Bytes>)> {
+        let page = self.source().await?.list_runs(listing, token).await?;
+        Ok((page.items, Some(page.next).filter(|next| !next.is_empty())))
+    }
+
+    /// Returns the number of copies.
+    pub async fn count(&self, which: Copies) -> Result<u64> {
+        Ok(self.ctx.visibility.count(&self.id, &filter(which)?, call_deadline()).await?.count.unsigned_abs())
+    }
+
+    /// Returns a page of the copies, and the position of the next one.
+    pub async fn copies(&self, which: Copies, after: Bytes) -> Result<(Vec<Visibility>, Option<Bytes>)> {
+        let page = self.ctx.visibility.list(&self.id, &filter(which)?, PAGE_SIZE, after, call_deadline()).await?;
+        let has_more = page.is_truncated || page.rows.len() >= PAGE_SIZE as usize;
+        let next = page.rows.last().map(|row| row.sort_key.clone()).filter(|_| has_more);
+        Ok((page.rows.into_iter().filter_map(|row| row.visibility).collect(), next))
+    }
+}
+
+fn has_request(migration: &Migration) -> bool {
+    migration.cutover.as_ref().is_some_and(|request| request.finished.is_none())
+        || migration.verification.as_ref().is_some_and(|request| request.finished.is_none())
+}
+
+fn filter(which: Copies) -> Result<Filter> {
+    let query = match which {
+        Copies::Runs => return Ok(Filter::all_of(Vec::new())),
+        Copies::OpenRuns => OPEN_RUNS.to_owned(),
+        Copies::Schedules => {
+            format!("WorkflowType = '{WORKFLOW_TYPE}' AND TemporalNamespaceDivision = '{NAMESPACE_DIVISION}'")
+        }
+    };
+    Filter::parse(&query, &BTreeMap::new()).map_err(|error| Error::Failed(error.to_string()))
+}
