@@ -4,30 +4,21 @@ use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bristlecone_archive as archive;
-use bristlecone_archive::{Archive, Run, Search};
+use bristlecone_archive::{Archive, Run};
 use bristlecone_base::{proto_json, stdio};
 use bristlecone_proto::temporal::api::history::v1::History;
-use bristlecone_query::Filter;
-use bristlecone_storage::runtime::{Clock, SystemClock};
 use futures::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
-use tokio::time::Instant;
 
-use super::source::{Namespace, Source};
+use super::source::{RUNS_MAX, Source};
 use crate::Outcome;
 use crate::output::print_line;
 
 /// Each export holds one history in memory.
 const CONCURRENT_EXPORTS: usize = 8;
-const SEARCH_ROWS: usize = 1_000;
-const SEARCH_TIME: Duration = Duration::from_secs(5);
-/// Maximum runs of one workflow id.
-const RUNS_MAX: usize = 1_000_000;
 /// Maximum characters of the workflow id in a file name.
 const NAME_CHARS_MAX: usize = 100;
 
@@ -83,7 +74,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} histories found so far")?;
     let mut exporter = Exporter { archive, dir, bar: ProgressBar::new(0).with_style(style), exported: 0, failed: 0 };
     match &args.query {
-        Some(query) => exporter.export_matches(&namespace, query).await?,
+        Some(query) => namespace.search(query, async |runs| exporter.export(runs).await).await?,
         None => exporter.export(runs).await?,
     }
     exporter.bar.finish_and_clear();
@@ -95,25 +86,6 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 }
 
 impl Exporter<'_> {
-    async fn export_matches(&mut self, namespace: &Namespace, query: &str) -> anyhow::Result<()> {
-        let records = namespace.records.as_ref().unwrap_or(&namespace.histories);
-        if !records.has_records().await? {
-            bail!("the archive has no visibility records to query; pass --visibility-from, or use --workflow-id");
-        }
-        let types = records.describe().await?.search_attributes;
-        let filter = Arc::new(Filter::parse_at(query, &types, SystemClock.wall()).context("invalid query")?);
-        let mut after = None;
-        loop {
-            let until = Instant::now() + SEARCH_TIME;
-            let page = records.search(Search { filter: filter.clone(), after, rows_max: SEARCH_ROWS, until }).await?;
-            self.export(page.hits.iter().filter_map(|hit| archive::run_of(&hit.record)).collect()).await?;
-            after = page.next;
-            if after.is_none() {
-                return Ok(());
-            }
-        }
-    }
-
     /// Exports runs. One that is corrupt or missing is reported, and does not stop the others.
     async fn export(&mut self, runs: Vec<Run>) -> anyhow::Result<()> {
         self.bar.inc_length(runs.len() as u64);

@@ -3,7 +3,7 @@
 mod delete;
 mod export;
 mod relocate;
-mod source;
+pub(super) mod source;
 mod status;
 mod verify;
 

@@ -1,17 +1,26 @@
 //! The flags that say where an archive is, and the search for a namespace in it.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{bail, ensure};
-use bristlecone_archive::Archive;
+use anyhow::{Context, bail, ensure};
+use bristlecone_archive::{Archive, Run, Search, run_of};
 use bristlecone_objects::{BlobUri, Keys, Store};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_query::Filter;
+use bristlecone_storage::runtime::{Clock, SystemClock, Tasks};
+use tokio::time::Instant;
 
 use crate::backup::Retry;
 
+/// Maximum runs of one workflow id.
+pub(crate) const RUNS_MAX: usize = 1_000_000;
+const SEARCH_ROWS: usize = 1_000;
+const SEARCH_TIME: Duration = Duration::from_secs(5);
+
 /// The location of an archive.
 #[derive(Debug, clap::Args)]
-pub(super) struct Source {
+pub(crate) struct Source {
     /// The namespace's archival URI, such as s3://bucket/archive or file:///srv/archive.
     #[arg(long, value_name = "URI")]
     from: String,
@@ -26,7 +35,7 @@ pub(super) struct Source {
 }
 
 /// The stores that [`Source`] names.
-pub(super) struct Location {
+pub(crate) struct Location {
     histories: Store,
     /// `None` if the records are with the histories.
     records: Option<Store>,
@@ -35,7 +44,7 @@ pub(super) struct Location {
 }
 
 /// The archives of one namespace.
-pub(super) struct Namespace {
+pub(crate) struct Namespace {
     /// Empty if the archive does not say.
     pub name: String,
     pub histories: Archive,
@@ -103,6 +112,30 @@ impl Namespace {
     /// Returns the namespace's id.
     pub fn id(&self) -> &str {
         self.histories.namespace_id()
+    }
+
+    /// Passes the runs that match a visibility query to `take`, a page at a time, the latest close first.
+    pub async fn search(
+        &self,
+        query: &str,
+        mut take: impl AsyncFnMut(Vec<Run>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let records = self.records.as_ref().unwrap_or(&self.histories);
+        if !records.has_records().await? {
+            bail!("the archive has no visibility records to query; pass --visibility-from, or use --workflow-id");
+        }
+        let types = records.describe().await?.search_attributes;
+        let filter = Arc::new(Filter::parse_at(query, &types, SystemClock.wall()).context("invalid query")?);
+        let mut after = None;
+        loop {
+            let until = Instant::now() + SEARCH_TIME;
+            let page = records.search(Search { filter: filter.clone(), after, rows_max: SEARCH_ROWS, until }).await?;
+            take(page.hits.iter().filter_map(|hit| run_of(&hit.record)).collect()).await?;
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
     }
 
     fn label(&self) -> String {

@@ -1,5 +1,6 @@
 //! `bristlecone backup`: takes, lists, verifies, prunes and restores backups.
 
+mod download;
 mod generate_key;
 mod list;
 mod prune;
@@ -10,8 +11,10 @@ mod source;
 mod status;
 mod verify;
 
-pub(super) use self::restore::open_store;
-pub(super) use self::source::{Retry, byte_progress, point_or_newest};
+pub(super) use self::download::Download;
+use self::restore::open_store;
+pub(super) use self::restore::parse_time;
+pub(super) use self::source::{Retry, Source, byte_progress, point_or_newest};
 use super::Outcome;
 use super::cluster::client::Target;
 

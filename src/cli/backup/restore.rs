@@ -242,7 +242,8 @@ fn format_gap(gap: Duration) -> String {
     format!("{:#}", SignedDuration::from_millis(i64::try_from(gap.as_millis()).unwrap_or(i64::MAX)))
 }
 
-fn parse_time(text: &str) -> Result<UnixNanos, String> {
+/// Parses a time with a zone offset.
+pub(crate) fn parse_time(text: &str) -> Result<UnixNanos, String> {
     let time = text.parse::<Timestamp>().ok().and_then(|time| UnixNanos::try_from(time.as_nanosecond()).ok());
     time.ok_or_else(|| "expected a time with a zone offset, such as 2026-03-14T09:26:00Z".to_string())
 }

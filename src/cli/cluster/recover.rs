@@ -1,6 +1,5 @@
 //! `bristlecone cluster recover`: turns the disks that survive a lost quorum into a backup.
 
-mod backup;
 mod text;
 
 use std::path::{Path, PathBuf};
@@ -17,10 +16,9 @@ use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::runtime::Handle;
 
-use self::backup::Download;
 use super::Output;
 use crate::Outcome;
-use crate::backup::{Retry, byte_progress};
+use crate::backup::{Download, Retry, byte_progress, point_or_newest};
 use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
@@ -70,8 +68,17 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut download = None;
     if let Some(from) = &args.from {
         let temp_dir = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
-        let opened = Download::open(open(from)?, args.point.as_deref(), &temp_dir).await;
-        download = Some(Arc::new(opened.with_context(|| format!("cannot use the backups in {from}"))?));
+        let repository = open(from)?;
+        let opened = async {
+            let point = point_or_newest(&repository, args.point.as_deref()).await?;
+            ensure!(
+                !point.is_inconsistent,
+                "point {} is itself recovered; pass the regular backups as --from",
+                point.id
+            );
+            Download::open(repository.clone(), &point, &temp_dir).await
+        };
+        download = Some(Arc::new(opened.await.with_context(|| format!("cannot use the backups in {from}"))?));
     }
     let spinner = ProgressBar::new_spinner().with_message("Reading all rows");
     spinner.enable_steady_tick(Duration::from_millis(200));
@@ -119,7 +126,7 @@ impl Args {
 /// Works out what can be recovered. Must run on a blocking thread.
 fn plan(disks: Vec<Disk>, download: Option<&Download>) -> anyhow::Result<Recovery> {
     let Some(download) = download else { return Recovery::plan(disks, None, SystemClock.wall()) };
-    let load = |group: &GroupPlan| Handle::current().block_on(download.load(group));
+    let load = |group: &GroupPlan| Handle::current().block_on(download.load(group, Arc::new(|_| ())));
     Recovery::plan(disks, Some(Backup { plan: &download.plan, load: &load }), SystemClock.wall())
 }
 

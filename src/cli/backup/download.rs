@@ -1,23 +1,23 @@
-//! Downloads the groups that a recovery takes from a backup.
+//! Downloads groups from a backup into a temporary store.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
-use bristlecone_backup::{GroupPlan, Repository, RestorePlan};
+use anyhow::Context;
+use bristlecone_backup::{GroupPlan, PointRef, Progress, Repository, RestorePlan};
 use bristlecone_node::SystemEntropy;
 use bristlecone_node::restore::Loader;
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::StateStore;
 
-use crate::backup::{open_store, point_or_newest};
+use super::open_store;
 
 const OTHER_POINT: &str = "`bristlecone backup verify --all` finds the newest intact point; pass that as --point";
 
 /// A restore point, and a temporary store for its rows.
-pub(super) struct Download {
+pub(crate) struct Download {
     pub plan: RestorePlan,
     repository: Repository,
     store: Arc<dyn StateStore>,
@@ -29,11 +29,9 @@ pub(super) struct Download {
 struct TemporaryDir(PathBuf);
 
 impl Download {
-    /// Opens a point, by default the newest, and creates an empty store in a new subdirectory of `parent`.
-    pub async fn open(repository: Repository, point: Option<&str>, parent: &Path) -> anyhow::Result<Self> {
-        let point = point_or_newest(&repository, point).await?;
-        ensure!(!point.is_inconsistent, "point {} is itself recovered; pass the regular backups as --from", point.id);
-        let plan = repository.open_point(&point).await.map_err(|error| with_remedy(error.into()))?;
+    /// Opens a point, and creates an empty store in a new subdirectory of `parent`.
+    pub async fn open(repository: Repository, point: &PointRef, parent: &Path) -> anyhow::Result<Self> {
+        let plan = repository.open_point(point).await.map_err(|error| with_remedy(error.into()))?;
         let dir = parent.join(format!("bristlecone-recover-{:032x}", SystemEntropy.next()));
         let created = DirBuilder::new().mode(0o700).create(&dir);
         created.with_context(|| format!("cannot create {}; choose another --temp-dir", dir.display()))?;
@@ -42,10 +40,9 @@ impl Download {
     }
 
     /// Adds a group's rows to the store, and returns that.
-    pub async fn load(&self, group: &GroupPlan) -> anyhow::Result<Arc<dyn StateStore>> {
+    pub async fn load(&self, group: &GroupPlan, progress: Progress) -> anyhow::Result<Arc<dyn StateStore>> {
         let Self { repository, store, dir, .. } = self;
-        let loader =
-            Loader { repository, store, tasks: &Tasks::threaded(), staging: &dir.0, progress: Arc::new(|_| ()) };
+        let loader = Loader { repository, store, tasks: &Tasks::threaded(), staging: &dir.0, progress };
         let loaded = loader.load_group(group).await.map_err(with_remedy);
         loaded.with_context(|| format!("cannot download group {} into --temp-dir", group.group_id()))?;
         Ok(Arc::clone(store))

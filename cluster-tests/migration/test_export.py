@@ -1,0 +1,215 @@
+"""`migrate export` against a real Temporal."""
+
+import asyncio
+import json
+from datetime import datetime, timedelta
+
+import pytest
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.workflowservice.v1 import PollActivityTaskQueueRequest, ResetWorkflowExecutionRequest
+from temporalio.client import (
+    Schedule,
+    ScheduleActionStartWorkflow,
+    ScheduleIntervalSpec,
+    ScheduleOverlapPolicy,
+    SchedulePolicy,
+    ScheduleSpec,
+    ScheduleState,
+    WorkflowFailureError,
+    WorkflowUpdateStage,
+)
+from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
+from temporalio.service import RPCError
+from temporalio.worker import Replayer
+
+from harness import NODES, WORKFLOW_OPTIONS, unique
+from orders import QUEUE, SLOW_QUEUE, WORKFLOWS, Counter, Invoice, Nap, Order, Part
+from orders import counted, events_of, first_task_end, resting_order, worker
+from servers import temporal_server, until
+
+CUSTOMER = TypedSearchAttributes([SearchAttributePair(SearchAttributeKey.for_keyword("Customer"), "ada")])
+
+
+async def export(cluster, namespace, temporal, *flags, succeeds=True):
+    """Returns the final status, or the command's output if it is meant to fail."""
+    flags = "--temporal-address", temporal.address, *flags, *(["--output=json"] if succeeds else [])
+    output = await asyncio.to_thread(cluster.migrate, "export", namespace, *flags, succeeds=succeeds)
+    return json.loads(output)["migrations"][0] if succeeds else output
+
+
+def add_customer_attribute(cluster, namespace):
+    cluster.temporal("operator", "search-attribute", "create", "-n", namespace, "--name=Customer", "--type=Keyword")
+
+
+async def every_second(client, schedule_id, **state):
+    action = ScheduleActionStartWorkflow(Part.run, id=schedule_id, task_queue="nobody")
+    spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every=timedelta(seconds=1))])
+    policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL)
+    await client.create_schedule(schedule_id, Schedule(action, spec, policy, ScheduleState(**state)))
+
+
+async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal, monkeypatch):
+    name, new_name = cluster.create_namespace("orders", description="For sale"), unique("moved")
+    add_customer_attribute(cluster, name)
+    here = await cluster.connect(name)
+    async with worker(here):
+        order = await resting_order(here, "order", search_attributes=CUSTOMER, memo={"gift": True})
+        await order.signal(Order.note, "fragile")
+        await order.start_update(Order.track, id="where", wait_for_stage=WorkflowUpdateStage.ACCEPTED)
+        await counted(here, "counter", [1, 2, 3])
+        failed = await here.start_workflow(Invoice.run, False, id="failed", task_queue=QUEUE)
+        with pytest.raises(WorkflowFailureError):
+            await failed.result()
+        stuck = await here.start_workflow(Invoice.run, True, id="stuck", task_queue=QUEUE)
+
+        async def is_retried():
+            return (await stuck.describe()).raw_description.pending_workflow_task.attempt > 1
+
+        await until(is_retried, "a workflow task to fail")
+        await here.start_workflow(Nap.run, 5, id="nap", task_queue=QUEUE)
+    large = await here.start_workflow(Part.run, id="large", task_queue="nobody")
+    for _ in range(12):
+        await large.signal(Part.deliver, "x" * 450_000)
+    await here.start_workflow(Nap.run, 0, id="delayed", task_queue=QUEUE, start_delay=timedelta(seconds=5))
+    activity = "-n", name, "--workflow-id=order", "--activity-id=pack"
+    cluster.temporal("activity", "pause", *activity)
+    cluster.temporal("activity", "update-options", *activity, "--start-to-close-timeout=2h")
+    routing = {"namespace": name, "deploymentName": "shop", "buildId": "v2", "allowNoPollers": True}
+    cluster.rpc("SetWorkerDeploymentCurrentVersion", **routing)
+    queue = "--task-queue", SLOW_QUEUE, "--task-queue-type=activity"
+    cluster.temporal("task-queue", "config", "set", "-n", name, *queue, "--queue-rps-limit=77")
+    await every_second(here, "tick")
+    await every_second(here, "paused", paused=True, note="on hold")
+    before = {it.run_id: it.id async for it in here.list_workflows() if not it.id.startswith("tick")}
+
+    status = await export(cluster, name, temporal, "--temporal-namespace", new_name)
+    assert (status["phase"], status["schedules_copied"]) == ("exported", 2)
+    with pytest.raises(RPCError):
+        await order.signal(Order.note, "too late")
+
+    there = await temporal.connect(new_name)
+    for run_id, workflow_id in before.items():
+        history = await there.get_workflow_handle(workflow_id, run_id=run_id).fetch_history()
+        await Replayer(workflows=WORKFLOWS, namespace=new_name, **WORKFLOW_OPTIONS).replay_workflow(
+            history, raise_on_replay_failure=workflow_id not in ("stuck", "large")
+        )
+    assert "For sale" in temporal.temporal("operator", "namespace", "describe", "-n", new_name)
+    assert "v2" in temporal.temporal("worker", "deployment", "describe", "-n", new_name, "--name=shop")
+    assert "77" in temporal.temporal("task-queue", "config", "get", "-n", new_name, *queue)
+    state = (await there.get_schedule_handle("paused").describe()).schedule.state
+    assert (state.paused, state.note) == (True, "on hold")
+    order = there.get_workflow_handle("order")
+    [pending] = (await order.describe()).raw_description.pending_activities
+    assert (pending.paused, pending.activity_options.start_to_close_timeout.seconds) == (True, 7200)
+    temporal.temporal("activity", "unpause", "-n", new_name, *activity[2:])
+
+    monkeypatch.setattr(Invoice, "is_broken", False)
+    async with worker(there), worker(there, SLOW_QUEUE):
+        await order.signal(Order.ship)
+        assert await order.result() == ["early", "late", "packed", "fragile"]
+        assert await order.get_update_handle("where").result() == "shipped"
+        # The signals of its earlier runs have not been applied to the current one.
+        await there.get_workflow_handle("counter").signal(Counter.add, -1)
+        reset = ResetWorkflowExecutionRequest(
+            namespace=new_name,
+            workflow_execution=WorkflowExecution(workflow_id="failed"),
+            workflow_task_finish_event_id=await first_task_end(there.get_workflow_handle("failed")),
+            request_id="reset",
+        )
+        await there.workflow_service.reset_workflow_execution(reset)
+        expected = {"counter": 6, "failed": "billed", "stuck": "billed", "nap": "rested", "delayed": "rested"}
+        assert {it: await there.get_workflow_handle(it).result() for it in expected} == expected
+
+    created = (await there.get_schedule_handle("tick").describe()).info.created_at
+
+    async def has_every_time_once():
+        assert [it.id async for it in there.list_workflows("Customer = 'ada'")] == ["order"]
+        ids = [it.id async for it in there.list_workflows("WorkflowId STARTS_WITH 'tick'")]
+        times = sorted(datetime.fromisoformat(it.removeprefix("tick-")) for it in ids)
+        assert times == [times[0] + timedelta(seconds=n) for n in range(len(times))]
+        return times[0] < created < times[-1]
+
+    await until(has_every_time_once, "each scheduled time to run once")
+    await there.get_schedule_handle("tick").delete()
+
+
+async def test_a_failed_export_leaves_the_namespace_here(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    add_customer_attribute(cluster, name)
+    here = await cluster.connect(name)
+    async with worker(here):
+        order = await resting_order(here, "order", search_attributes=CUSTOMER)
+    poll = PollActivityTaskQueueRequest(namespace=name, task_queue=TaskQueue(name=SLOW_QUEUE))
+    assert (await here.workflow_service.poll_activity_task_queue(poll)).task_token
+
+    occupied = temporal.create_namespace("occupied")
+    await (await temporal.connect(occupied)).start_workflow(Part.run, id="theirs", task_queue=QUEUE)
+    await until(lambda: "theirs" in temporal.temporal("workflow", "list", "-n", occupied), "the listing")
+    output = await export(cluster, name, temporal, "--temporal-namespace", occupied, succeeds=False)
+    assert "has workflows or schedules" in output
+
+    output = await export(cluster, name, temporal, "--drain-timeout=0s", succeeds=False)
+    assert 'activities are running, for example in "order"' in output and "keeps the closed runs" in output
+    await order.signal(Order.note, "first")
+
+    # Temporal refuses this run only once the namespace is held, and other open runs may have been copied.
+    cluster.temporal("operator", "search-attribute", "remove", "-n", name, "--name=Customer", "--yes")
+    temporal.temporal("operator", "search-attribute", "remove", "-n", name, "--name=Customer", "--yes")
+    restart = "--drain-timeout=0s", "--restart-activities"
+    output = await export(cluster, name, temporal, *restart, succeeds=False)
+    assert 'workflow "order"' in output and "create it again" in output and "copy has been deleted" in output
+    temporal.temporal("operator", "namespace", "describe", "-n", name, succeeds=False)
+    await order.signal(Order.note, "second")
+
+    add_customer_attribute(cluster, name)
+    status = await export(cluster, name, temporal, *restart)
+    assert any("attempt 1" in finding["message"] for finding in status["findings"])
+    # The name is the same, so applications can stay at our address.
+    async with worker(here), worker(here, SLOW_QUEUE):
+        await order.signal(Order.ship)
+        result = await (await temporal.connect(name)).get_workflow_handle("order").result()
+    assert result == ["early", "late", "packed", "first", "second"]
+    cluster.migrate("abort", name, "--stop-forwarding")
+    cluster.temporal("operator", "namespace", "describe", "-n", name, succeeds=False)
+
+
+async def test_what_cannot_move_is_named_before_anything_waits(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    start = {"activityId": "lonely", "activityType": {"name": "pack"}, "taskQueue": {"name": SLOW_QUEUE}}
+    cluster.rpc("StartActivityExecution", namespace=name, requestId="once", startToCloseTimeout="60s", **start)
+    output = await export(cluster, name, temporal, succeeds=False)
+    assert 'standalone activities or Nexus operations are open, for example in "lonely"' in output
+
+
+@pytest.mark.full
+async def test_temporal_must_accept_imports(cluster):
+    with temporal_server(accepts_imports=False) as temporal:
+        output = await export(cluster, cluster.create_namespace("orders"), temporal, succeeds=False)
+    assert "enableGlobalNamespace" in output
+
+
+@pytest.mark.full
+async def test_an_export_survives_a_restart_of_all_nodes_in_each_long_phase(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    here = await cluster.connect(name)
+    ids = [f"part-{n}" for n in range(240)]
+    for n, workflow_id in enumerate(ids):
+        handle = await here.start_workflow(Part.run, id=workflow_id, task_queue=QUEUE)
+        if n % 4 == 0:
+            await handle.terminate()
+    before = {it: await events_of(here, it) for it in ids}
+    assert "--max-pause has passed" in await export(cluster, name, temporal, "--max-pause=1ms", succeeds=False)
+
+    def phase():
+        return cluster.rpc("ListMigrations", namespace=name)["migrations"][0]["migration"]["phase"]
+
+    exporting = asyncio.create_task(export(cluster, name, temporal, "--max-pause=5m"))
+    for wanted in ("PHASE_EXPORT_COPYING", "PHASE_EXPORT_HELD"):
+        await until(lambda: phase() == wanted, wanted)
+        for n in NODES:
+            cluster.kill(n)
+        await asyncio.to_thread(cluster.start_all)
+    assert (await exporting)["phase"] == "exported"
+    there = await temporal.connect(name)
+    assert {it: await events_of(there, it) for it in ids} == before

@@ -1,0 +1,158 @@
+"""`bristlecone restore`: from a backup, an archive and history JSON into a running cluster."""
+
+import json
+from datetime import datetime, timezone
+
+import pytest
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.workflowservice.v1 import PollActivityTaskQueueRequest, ResetWorkflowExecutionRequest
+from temporalio.client import Schedule, ScheduleActionStartWorkflow, ScheduleSpec, WorkflowFailureError
+
+from orders import QUEUE, SLOW_QUEUE, Counter, Invoice, Order, Part
+from orders import counted, events_of, first_task_end, resting_order, worker
+from servers import until
+
+
+def restore(cluster, source, namespace, *arguments):
+    """Returns the numbers of restored and of existing runs and schedules."""
+    counts = json.loads(cluster.cli("restore", source, "-n", namespace, *arguments, "--output=json"))
+    return counts["restored"], counts["existed"]
+
+
+def back_up(cluster):
+    """Returns the flags that select a new restore point."""
+    uri = f"file://{cluster.directory}/backups"
+    cluster.cli("backup", "run", "--to", uri)
+    return "--from", uri, "--to", datetime.now(timezone.utc).isoformat()
+
+
+async def delete(cluster, client, workflow_id):
+    """Deletes all runs of a workflow."""
+    query = f"WorkflowId = '{workflow_id}'"
+    async for it in client.list_workflows(query):
+        execution = {"workflowId": workflow_id, "runId": it.run_id}
+        cluster.rpc("DeleteWorkflowExecution", namespace=client.namespace, workflowExecution=execution)
+
+    async def is_gone():
+        return (await client.count_workflows(query)).count == 0
+
+    await until(is_gone, "the deletion")
+
+
+async def test_a_backup_brings_back_workflows_and_then_their_namespace(cluster):
+    name = cluster.create_namespace("orders", description="For sale")
+    cluster.temporal("operator", "search-attribute", "create", "-n", name, "--name=Customer", "--type=Keyword")
+    queue = "-n", name, "--task-queue", SLOW_QUEUE, "--task-queue-type=activity"
+    cluster.temporal("task-queue", "config", "set", *queue, "--queue-rps-limit=77")
+    client = await cluster.connect(name)
+    async with worker(client):
+        order = await resting_order(client, "order")
+        await counted(client, "counter", [1, 2])
+    signal = {"workflowExecution": {"workflowId": "order"}, "signalName": "note", "requestId": "once"}
+    signal["input"] = {"payloads": [{"metadata": {"encoding": "anNvbi9wbGFpbg=="}, "data": "Im9uY2Ui"}]}
+    cluster.rpc("SignalWorkflowExecution", namespace=name, **signal)
+    poll = PollActivityTaskQueueRequest(namespace=name, task_queue=TaskQueue(name=SLOW_QUEUE))
+    task = await client.workflow_service.poll_activity_task_queue(poll)
+    await client.get_async_activity_handle(task_token=task.task_token).heartbeat("half")
+    await client.get_async_activity_handle(task_token=task.task_token).fail(RuntimeError("torn"))
+    large = await client.start_workflow(Part.run, id="large", task_queue="nobody")
+    for _ in range(4):
+        await large.signal(Part.deliver, "x" * 450_000)
+    action = ScheduleActionStartWorkflow(Part.run, id="nightly", task_queue=QUEUE)
+    await client.create_schedule("nightly", Schedule(action, ScheduleSpec(cron_expressions=["0 3 29 2 *"])))
+    before = {it: await events_of(client, it) for it in ("order", "counter", "large")}
+    point = back_up(cluster)
+
+    for workflow_id in before:
+        await delete(cluster, client, workflow_id)
+    await client.get_schedule_handle("nightly").delete()
+    assert restore(cluster, "backup", name, *point, "-w", "large", "-w", "counter", "-s", "nightly") == (5, 0)
+    assert [await events_of(client, it) for it in ("counter", "large")] == [before["counter"], before["large"]]
+    assert (await client.get_schedule_handle("nightly").describe()).info.next_action_times
+    await large.signal(Part.deliver, "newer")
+    assert restore(cluster, "backup", name, *point, "-w", "large") == (0, 1)
+    assert len(await events_of(client, "large")) == len(before["large"]) + 1
+    output = cluster.cli("restore", "backup", "-n", name, *point, "-w", "unknown", succeeds=False)
+    assert "does not have it" in output
+
+    other = await client.start_workflow(Part.run, id="order", task_queue=QUEUE)
+    assert "another open run" in cluster.cli("restore", "backup", "-n", name, *point, "-w", "order", succeeds=False)
+    await other.terminate()
+    assert restore(cluster, "backup", name, *point, "-w", "order") == (1, 0)
+    async with worker(client):
+        # Its deletion has terminated its child, and it learns so.
+        await client.get_workflow_handle("order").signal(Order.ship)
+        with pytest.raises(WorkflowFailureError):
+            await order.result()
+    events = (await order.fetch_history()).events
+    assert any(it.HasField("child_workflow_execution_terminated_event_attributes") for it in events)
+
+    cluster.temporal("operator", "namespace", "delete", "-n", name, "--yes")
+    assert "not found" in cluster.cli("restore", "backup", "-n", name, *point, "-w", "order", succeeds=False)
+    assert restore(cluster, "backup", name, *point, "--all") == (8, 0)
+    assert "For sale" in cluster.temporal("operator", "namespace", "describe", "-n", name)
+    assert "Customer" in cluster.temporal("operator", "search-attribute", "list", "-n", name)
+    assert "77" in cluster.temporal("task-queue", "config", "get", *queue)
+    [pending] = (await order.describe()).raw_description.pending_activities
+    assert (pending.attempt, pending.heartbeat_details.payloads[0].data) == (2, b'"half"')
+    cluster.rpc("SignalWorkflowExecution", namespace=name, **signal)
+    async with worker(client), worker(client, SLOW_QUEUE):
+        await order.signal(Order.ship)
+        assert await order.result() == ["early", "late", "packed", "once"]
+        await client.get_workflow_handle("counter").signal(Counter.add, -1)
+        assert await client.get_workflow_handle("counter").result() == 3
+
+
+async def test_an_archived_failure_can_be_restored_and_reset(cluster, monkeypatch):
+    states = {f"{part}ArchivalState": "ARCHIVAL_STATE_ENABLED" for part in ("history", "visibility")}
+    name, other = cluster.create_namespace("orders", **states), cluster.create_namespace("copies")
+    client = await cluster.connect(name)
+    async with worker(client):
+        failed = await client.start_workflow(Invoice.run, False, id="failed", task_queue=QUEUE)
+        with pytest.raises(WorkflowFailureError):
+            await failed.result()
+    before, archive = await events_of(client, "failed"), ("--from", f"file://{cluster.directory}/archive")
+    by_query = *archive, "--source-namespace", name, "--query", "ExecutionStatus = 'Failed'"
+    await until(lambda: restore(cluster, "archive", other, *by_query) == (1, 0), "the archival")
+    assert await events_of(await cluster.connect(other), "failed") == before
+
+    await delete(cluster, client, "failed")
+    assert restore(cluster, "archive", name, *archive, "-w", "failed") == (1, 0)
+    monkeypatch.setattr(Invoice, "is_broken", False)
+    reset = ResetWorkflowExecutionRequest(
+        namespace=name,
+        workflow_execution=WorkflowExecution(workflow_id="failed"),
+        workflow_task_finish_event_id=await first_task_end(failed),
+        request_id="reset",
+    )
+    await client.workflow_service.reset_workflow_execution(reset)
+    async with worker(client):
+        assert await client.get_workflow_handle("failed").result() == "billed"
+
+
+async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(cluster, temporal, namespace, tmp_path):
+    theirs = await temporal.connect(namespace)
+    async with worker(theirs):
+        await resting_order(theirs, "order")
+    files = [tmp_path / f"{it}.json" for it in ("order", "order-late")]
+    for file in files:
+        file.write_text(temporal.temporal("workflow", "show", "-n", namespace, "-w", file.stem, "--output=json"))
+    name = cluster.create_namespace("orders")
+    client, events = await cluster.connect(name), json.loads(files[0].read_text())["events"]
+
+    bad = tmp_path / "bad.json"
+    for history, problem in [
+        (events[1:], "does not begin with the start"),
+        (events[:5] + events[6:], "event"),
+        ([events[0] | {"novelty": 1}], "novelty"),
+    ]:
+        bad.write_text(json.dumps({"events": history}))
+        assert problem in cluster.cli("restore", "history", "-n", name, bad, succeeds=False)
+    assert (await client.count_workflows()).count == 0
+
+    assert restore(cluster, "history", name, *files, "--source-namespace", namespace) == (2, 0)
+    assert restore(cluster, "history", name, files[0]) == (0, 1)
+    async with worker(client), worker(client, SLOW_QUEUE):
+        await client.get_workflow_handle("order").signal(Order.ship)
+        assert await client.get_workflow_handle("order").result() == ["early", "late", "packed"]

@@ -1,0 +1,59 @@
+//! `ExportNamespace` prepares the namespace in Temporal and records the export. The job on the metadata leader does the
+//! rest.
+
+use bristlecone_machine::reply;
+use bristlecone_migrate::export;
+use bristlecone_migrate::temporal::Client;
+use bristlecone_proto::Feature;
+use bristlecone_proto::migration::{ExportNamespaceRequest, Migration, MigrationStatus, Options, Phase};
+use bristlecone_proto::node::migration_change::Kind;
+use tokio::time::Instant;
+
+use super::migrations::{checked, status};
+use super::{Admin, Result};
+
+const RATE_DEFAULT: u32 = 200;
+/// The default and the largest value of each duration, in seconds.
+const DRAIN_SECONDS: (u64, u64) = (60, 86_400);
+const PAUSE_SECONDS: (u64, u64) = (60, 86_400);
+
+pub(crate) async fn export_namespace(
+    admin: &Admin,
+    request: ExportNamespaceRequest,
+    deadline: Instant,
+) -> Result<MigrationStatus> {
+    let (name, endpoint) = (request.namespace, request.target.unwrap_or_default());
+    let remote_namespace = if request.target_namespace.is_empty() { name.clone() } else { request.target_namespace };
+    let given = request.options.unwrap_or_default();
+    let options = Options {
+        rate: if given.rate == 0 { RATE_DEFAULT } else { given.rate },
+        drain_timeout: checked(given.drain_timeout, DRAIN_SECONDS, "the drain timeout")?,
+        pause_max: checked(given.pause_max, PAUSE_SECONDS, "the longest pause")?,
+        ..given
+    };
+    admin.meta.catch_up().await?;
+    admin.migrations.check_runs()?;
+    let view = admin.meta.view();
+    view.require(Feature::Migration, "an export")?;
+    let entry = view.namespace(&name).filter(|entry| !entry.is_deleted() && !entry.is_soft_deleted());
+    let namespace = &entry.ok_or_else(|| reply::namespace_not_found(&name))?.record;
+    let is_same = |it: &&Migration| it.address() == endpoint.address && it.remote_namespace == remote_namespace;
+    let dialed = admin.migrations.dialer.dial(&endpoint).map_err(|error| reply::invalid_argument(error.message()))?;
+    let remote_namespace_id = match namespace.migration.as_deref().filter(is_same) {
+        Some(done) if done.phase() == Phase::Exported => return Ok(status(namespace)),
+        Some(running) if running.phase().is_exporting() => running.remote_namespace_id.clone(),
+        _ => {
+            if let Some(other) = view.namespaces().find(|entry| export::is_unfinished(entry.record.migration_phase())) {
+                let other = &other.record.name;
+                return Err(reply::failed_precondition(format!("namespace {other} is being exported; wait, or abort")));
+            }
+            if namespace.migration_phase().is_held() {
+                return Err(reply::failed_precondition(format!("this cluster does not serve namespace {name}")));
+            }
+            export::prepare(Client::new(dialed, &remote_namespace), namespace).await?
+        }
+    };
+    let (endpoint, options) = (Some(endpoint), Some(options));
+    let wanted = Migration { endpoint, options, remote_namespace, remote_namespace_id, ..Migration::default() };
+    Ok(status(&admin.meta.change_migration(&namespace.id, 0, Kind::BeginExport(wanted), deadline).await?))
+}

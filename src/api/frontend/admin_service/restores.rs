@@ -1,0 +1,123 @@
+//! The calls with which `bristlecone restore` writes namespaces, runs and schedules. The command reads them itself, so
+//! the cluster needs neither access to the backup nor its key.
+
+use bristlecone_engine::metadata::migration::copy_settings;
+use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::time::timestamp;
+use bristlecone_proto::admin::{
+    RestoreEntityRequest, RestoreEntityResponse, RestoreNamespaceRequest, RestoreNamespaceResponse,
+};
+use bristlecone_proto::entity::{EntityId, Import, import};
+use bristlecone_proto::migration::Phase;
+use bristlecone_proto::node::Done;
+use bristlecone_proto::node::migration_change::Kind;
+use bristlecone_proto::record::Namespace;
+use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
+use bristlecone_proto::{EntityKind, Feature};
+use tokio::time::Instant;
+
+use super::{Admin, Result};
+
+/// The longest name of a namespace, and the longest id of a workflow or schedule, in bytes.
+const NAME_BYTES_MAX: usize = 1_000;
+
+pub(crate) async fn restore_namespace(
+    admin: &Admin,
+    request: RestoreNamespaceRequest,
+    deadline: Instant,
+) -> Result<RestoreNamespaceResponse> {
+    let name = request.namespace;
+    admin.meta.catch_up().await?;
+    let view = admin.meta.view();
+    view.require(Feature::Migration, "a restore into a running cluster")?;
+    let namespace = match (view.namespace(&name), request.settings) {
+        (Some(entry), _) if entry.is_deleted() || entry.is_soft_deleted() => {
+            let message = format!("namespace {name} is deleted; `bristlecone cluster undelete` may bring it back");
+            return Err(reply::failed_precondition(message));
+        }
+        (Some(entry), _) if request.finish => {
+            admin.meta.change_migration(&entry.record.id, 0, Kind::EndRestore(Done {}), deadline).await?
+        }
+        (Some(entry), _) => entry.record.clone(),
+        (None, Some(settings)) if !request.finish => {
+            check_name("namespace", &name)?;
+            let is_free = uuid::Uuid::try_parse(&settings.id).is_ok() && view.namespace_by_id(&settings.id).is_none();
+            let created = timestamp(admin.clock.wall());
+            let id = if is_free { settings.id.clone() } else { derived_id(&format!("{name} {created}")) };
+            let mut new = Namespace { id, name, created: Some(created), ..Namespace::default() };
+            new.set_state(NamespaceState::Registered);
+            new.set_history_archival_state(ArchivalState::Disabled);
+            new.set_visibility_archival_state(ArchivalState::Disabled);
+            // Two clusters must not write to one archive.
+            if request.source_cluster_id == view.cluster.cluster_id {
+                new.history_archival_state = settings.history_archival_state;
+                new.history_archival_uri.clone_from(&settings.history_archival_uri);
+                new.visibility_archival_state = settings.visibility_archival_state;
+                new.visibility_archival_uri.clone_from(&settings.visibility_archival_uri);
+            }
+            copy_settings(&mut new, settings);
+            admin.meta.change_migration(&new.id.clone(), 0, Kind::BeginRestore(new), deadline).await?
+        }
+        (None, _) => return Err(reply::namespace_not_found(&name)),
+    };
+    require_accepts_restores(&namespace)?;
+    Ok(RestoreNamespaceResponse {
+        is_held: namespace.migration_phase() == Phase::Restoring,
+        namespace_id: namespace.id,
+    })
+}
+
+pub(crate) async fn restore_entity(
+    admin: &Admin,
+    request: RestoreEntityRequest,
+    deadline: Instant,
+) -> Result<RestoreEntityResponse> {
+    let RestoreEntityRequest { namespace, namespace_id, encoded_id, import } = request;
+    let entity = EntityId { namespace_id, encoded_id, namespace };
+    check_name("id", entity.business_id())?;
+    let import = import.unwrap_or_default();
+    let run_id = match (&import.kind, entity.kind()) {
+        (Some(import::Kind::Run(run)), EntityKind::Workflow) => Some(run.run_id.clone()),
+        (Some(import::Kind::Discard(_)), EntityKind::Workflow)
+        | (Some(import::Kind::Schedule(_)), EntityKind::Schedule) => None,
+        _ => return Err(reply::invalid_argument("only workflows and schedules can be restored")),
+    };
+    if admin.meta.view().namespace_by_id(&entity.namespace_id).is_none() {
+        admin.meta.catch_up().await?;
+    }
+    let view = admin.meta.view();
+    view.require(Feature::Migration, "a restore into a running cluster")?;
+    let entry = view.namespace_by_id(&entity.namespace_id).filter(|entry| entry.record.name == entity.namespace);
+    require_accepts_restores(&entry.ok_or_else(|| reply::namespace_not_found(&entity.namespace))?.record)?;
+    match admin.router.call(&entity, Import { is_copy: false, mark: 0, ..import }, deadline).await {
+        Ok(progress) => Ok(RestoreEntityResponse { existed: false, pending_event_ids: progress.pending_event_ids }),
+        Err(rejection) if rejection.code == code::ALREADY_EXISTS => match run_id {
+            // The conflict is with another run.
+            Some(run_id) if !admin.router.inspect_import(&entity, &run_id, deadline).await?.exists => Err(rejection),
+            Some(_) | None => Ok(RestoreEntityResponse { existed: true, pending_event_ids: Vec::new() }),
+        },
+        Err(rejection) => Err(rejection),
+    }
+}
+
+/// An export would miss a restored run, because it reads closed runs in the order of their closes.
+fn require_accepts_restores(namespace: &Namespace) -> Result<()> {
+    let phase = namespace.migration_phase();
+    if phase.is_remote() || phase.is_exporting() {
+        let (name, phase) = (&namespace.name, phase.label());
+        return Err(reply::failed_precondition(format!("namespace {name} is being migrated (phase {phase})")));
+    }
+    Ok(())
+}
+
+fn check_name(what: &str, name: &str) -> Result<()> {
+    if name.is_empty() || name.len() > NAME_BYTES_MAX {
+        return Err(reply::invalid_argument(format!("the {what} must have between 1 and {NAME_BYTES_MAX} bytes")));
+    }
+    Ok(())
+}
+
+fn derived_id(seed: &str) -> String {
+    let bytes = xxhash_rust::xxh3::xxh3_128(seed.as_bytes()).to_be_bytes();
+    uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
+}

@@ -1,0 +1,61 @@
+//! `bristlecone migrate export`: moves a namespace to Temporal, and waits for the outcome.
+
+use std::time::Duration;
+
+use bristlecone_proto::migration::{ExportNamespaceRequest, Migration, Options, Phase};
+
+use super::endpoint::TemporalFlags;
+use super::status;
+use crate::cluster::client::{wait_with_retries, with_deadline};
+use crate::task_queue::Scope;
+use crate::{Outcome, duration};
+
+/// The node first creates the namespace in Temporal.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The namespace's name in Temporal. Calls are forwarded afterwards only if it is the same [default: the same].
+    #[arg(long, value_name = "NAME")]
+    temporal_namespace: Option<String>,
+    /// Most calls per second to Temporal while closed runs are copied [default: 200].
+    #[arg(long, value_name = "CALLS", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    /// How long running activities may take to finish. No new ones start meanwhile [default: 1m].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    drain_timeout: Option<Duration>,
+    /// After --drain-timeout, go on. Activities that are still running then run again in Temporal.
+    #[arg(long)]
+    restart_activities: bool,
+    /// Give up if calls would wait longer than this [default: 1m].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    max_pause: Option<Duration>,
+    #[command(flatten)]
+    scope: Scope,
+    #[command(flatten)]
+    temporal: TemporalFlags,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let target = &args.scope.target;
+    let request = ExportNamespaceRequest {
+        namespace: args.scope.namespace()?,
+        target: Some(args.temporal.endpoint()?),
+        target_namespace: args.temporal_namespace.unwrap_or_default(),
+        options: Some(Options {
+            rate: args.rate.unwrap_or(0),
+            drain_timeout: args.drain_timeout.map(TryInto::try_into).transpose()?,
+            pause_max: args.max_pause.map(TryInto::try_into).transpose()?,
+            restarts_activities: args.restart_activities,
+            ..Options::default()
+        }),
+    };
+    let mut admin = target.connect(TIMEOUT).await?;
+    let begin = async |left: Duration| admin.export_namespace(with_deadline(request.clone(), left)).await;
+    let status = wait_with_retries(TIMEOUT, begin).await?;
+    let has_ended = |it: &Migration| matches!(it.phase(), Phase::Exported | Phase::ExportStopped);
+    let status = status::wait(target, status, has_ended).await?;
+    let is_done = status.migration.as_ref().is_some_and(|it| it.phase() == Phase::Exported);
+    status::print(target.output, &[status]);
+    Ok(if is_done { Outcome::Done } else { Outcome::Unhealthy })
+}

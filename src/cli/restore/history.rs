@@ -1,0 +1,47 @@
+//! `bristlecone restore history`.
+
+use std::cmp::Reverse;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use bristlecone_migrate::restore::{JsonRun, Observer, Origin};
+
+use super::Destination;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Files with one history each.
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// The workflow id, for one file [default: the one in the history].
+    #[arg(long, short, value_name = "ID")]
+    workflow_id: Option<String>,
+    /// The run id, for one file [default: the one in the history].
+    #[arg(long, short, value_name = "ID")]
+    run_id: Option<String>,
+    #[command(flatten)]
+    pub(super) destination: Destination,
+}
+
+pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<()> {
+    let has_id = args.workflow_id.is_some() || args.run_id.is_some();
+    ensure!(!has_id || args.files.len() == 1, "--workflow-id and --run-id apply to one file only");
+    // Each file is read twice, so that only one is in memory, and a bad one is found before anything is written.
+    let started = args.files.iter().map(|path| anyhow::Ok((Reverse(read(path)?.start_time()), path)));
+    let mut files = started.collect::<anyhow::Result<Vec<_>>>()?;
+    files.sort();
+    let name = args.destination.source_namespace()?;
+    let restorer = args.destination.open(Origin { name: &name, id: "", settings: None }, observer).await?;
+    for (_, path) in files {
+        let mut run = read(path)?;
+        run.workflow_id = args.workflow_id.clone().unwrap_or(run.workflow_id);
+        run.run_id = args.run_id.clone().unwrap_or(run.run_id);
+        restorer.restore_json(run).await.with_context(|| path.display().to_string())?;
+    }
+    Ok(())
+}
+
+fn read(path: &Path) -> anyhow::Result<JsonRun> {
+    let parsed = std::fs::read(path).map_err(anyhow::Error::from).and_then(|json| JsonRun::parse(&json));
+    parsed.with_context(|| format!("cannot read {}", path.display()))
+}

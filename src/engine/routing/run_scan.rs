@@ -1,0 +1,305 @@
+//! Lists the runs of a namespace for an export, and the state that their histories cannot carry.
+//!
+//! # Contract
+//! A shard's time never goes backwards, so a run that closes later never sorts before its slot's cursor. A caller that
+//! keeps the cursors therefore sees each closed run once, and the runs of one workflow id in the order of their closes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+
+use bristlecone_machine::Run;
+use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::time::{duration_nanos, nanos};
+use bristlecone_proto::entity::{EntityId, SlotRange};
+use bristlecone_proto::node::scan_runs::{Cursor, Part};
+use bristlecone_proto::node::scanned_runs::obstacle::Kind;
+use bristlecone_proto::node::scanned_runs::{self, Obstacle};
+use bristlecone_proto::node::{ScanRuns, ScannedRuns, request, response};
+use bristlecone_proto::temporal::api::common::v1::callback::Variant;
+use bristlecone_proto::{EntityKind, record};
+use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPEN, Slot};
+use bristlecone_storage::state::{Direction, Error, Read};
+use prost::Message;
+use tokio::time::Instant;
+
+use super::errors::unexpected_response;
+use super::fan_out::{divide, fan_out, owned_slots};
+use super::{NamespaceData, Result};
+use crate::loader::{self, LoadError};
+use crate::metadata::slots;
+
+const RUNS_PER_SLOT: usize = 8;
+/// A shard adds no further run to a response of this size.
+const RESPONSE_BYTES: usize = 256 << 10;
+const OBSTACLES_PER_KIND: usize = 5;
+/// Temporal's default limits, above which it terminates a run.
+const TEMPORAL_EVENTS_MAX: i64 = 50 << 10;
+const TEMPORAL_HISTORY_BYTES_MAX: i64 = 50 << 20;
+/// The start of the workflow types of batch jobs.
+pub const BATCH_JOB_TYPE: &str = "temporal-sys-batch-workflow";
+
+/// Reads one slot.
+struct Scan<'a> {
+    rows: &'a dyn Read,
+    slot: Slot,
+    namespace_id: &'a str,
+}
+
+impl NamespaceData {
+    /// Returns the next runs of all slots after their `cursors`, or the obstacles to an export. Each shard is read
+    /// after a read barrier.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` or `DEADLINE_EXCEEDED` if a shard does not respond, or `DATA_LOSS` if a run is corrupt.
+    pub async fn scan_runs(
+        &self,
+        namespace_id: &str,
+        part: Part,
+        cursors: &BTreeMap<u32, Cursor>,
+        deadline: Instant,
+    ) -> Result<ScannedRuns> {
+        let mut all = ScannedRuns::default();
+        let take = |of_shard: ScannedRuns| -> Result<()> {
+            all.runs.extend(of_shard.runs);
+            all.obstacles.extend(of_shard.obstacles);
+            Ok(())
+        };
+        let ask = |asked: Range<Slot>| {
+            let cursors = cursors.range(u32::from(asked.start)..u32::from(asked.end));
+            let scan = ScanRuns {
+                group_id: 0,
+                namespace_id: namespace_id.to_owned(),
+                slots: Some(slots::to_message(&asked)),
+                part: part.into(),
+                cursors: cursors.map(|(slot, cursor)| (*slot, cursor.clone())).collect(),
+            };
+            self.scan_shard(asked.start, scan, deadline)
+        };
+        fan_out(divide(&self.router.meta(), slots::ALL), usize::MAX, ask, take).await?;
+        Ok(all)
+    }
+
+    async fn scan_shard(
+        &self,
+        first: Slot,
+        scan: ScanRuns,
+        deadline: Instant,
+    ) -> Result<(Option<SlotRange>, ScannedRuns)> {
+        let group_id = self.router.owner_of(first)?;
+        let (scan, serve) = (ScanRuns { group_id, ..scan }, |scan| self.serve_scan(scan));
+        match self.router.ask_leader(group_id, scan, request::Kind::ScanRuns, serve, deadline).await? {
+            response::Kind::ScannedRuns(scanned) => Ok((scanned.slots, scanned)),
+            _ => Err(unexpected_response(group_id)),
+        }
+    }
+
+    /// Scans a shard that this node leads.
+    pub async fn serve_scan(&self, scan: ScanRuns) -> response::Kind {
+        let asked = scan.slots.map(slots::of_message);
+        let group_id = match self.router.confirm_leader(scan.group_id, asked.as_ref().map(|asked| asked.start)).await {
+            Ok(shard) => shard.group.id(),
+            Err(redirect) => return redirect,
+        };
+        let scanned = self.store.read(move |store| {
+            let view = store.view();
+            owned_slots(&*view, group_id, asked)?.map(|owned| scan_slots(&*view, owned, &scan)).transpose()
+        });
+        match scanned.await {
+            Ok(Some(scanned)) => response::Kind::ScannedRuns(scanned),
+            Ok(None) => self.router.not_leader(group_id),
+            Err(LoadError::Store(error)) => response::Kind::Failed(self.store.read_failed(&error)),
+            Err(LoadError::Corrupt(reason)) => response::Kind::Failed(reply::plain(code::DATA_LOSS, reason)),
+        }
+    }
+}
+
+fn scan_slots(rows: &dyn Read, owned: Range<Slot>, request: &ScanRuns) -> std::result::Result<ScannedRuns, LoadError> {
+    let mut found = ScannedRuns { slots: Some(slots::to_message(&owned)), ..ScannedRuns::default() };
+    let (mut bytes, beginning) = (0, Cursor::default());
+    for slot in owned {
+        let scan = Scan { rows, slot, namespace_id: &request.namespace_id };
+        if request.part() == Part::Obstacles {
+            scan.find_obstacles(&mut found.obstacles)?;
+            continue;
+        }
+        let cursor = request.cursors.get(&u32::from(slot)).unwrap_or(&beginning);
+        for (time, run_id) in scan.after(request.part(), cursor, RUNS_PER_SLOT)? {
+            let run = scan.describe(time, run_id)?;
+            bytes += run.encoded_len();
+            found.runs.push(run);
+            if bytes >= RESPONSE_BYTES {
+                return Ok(found);
+            }
+        }
+    }
+    Ok(found)
+}
+
+impl Scan<'_> {
+    /// Returns the times and ids of up to `limit` runs, oldest first.
+    fn after(&self, part: Part, cursor: &Cursor, limit: usize) -> std::result::Result<Vec<(i64, String)>, Error> {
+        let (all, absent) = (&Attribute::All, &IndexValue::Absent);
+        let range = match part {
+            Part::Closed => keys::index_closed(self.slot, self.namespace_id, all, absent, cursor.time, OPEN.0 - 1),
+            Part::Open | Part::Obstacles => {
+                keys::index_started(self.slot, self.namespace_id, all, absent, cursor.time, i64::MAX)
+            }
+        };
+        let mut found = Vec::new();
+        self.rows.scan(&range, Direction::Reverse, &mut |key, _| {
+            if let Ok((_, Key::Index { close, start, run, .. })) = Key::parse(key) {
+                let (Reverse(time), run_id) = (if close == OPEN { start } else { close }, run.to_string());
+                if !cursor.run_ids.contains(&run_id) {
+                    found.push((time, run_id));
+                }
+            }
+            if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        Ok(found)
+    }
+
+    fn describe(&self, time: i64, run_id: String) -> std::result::Result<scanned_runs::Run, LoadError> {
+        let (id, listed) = self.listing(&run_id)?;
+        let mut scanned = scanned_runs::Run {
+            slot: self.slot.into(),
+            time,
+            encoded_id: listed.workflow_id,
+            is_batch_job: listed.workflow_type.starts_with(BATCH_JOB_TYPE),
+            ..scanned_runs::Run::default()
+        };
+        if id.kind() == EntityKind::Schedule {
+            let schedule = loader::entity(self.rows, self.slot, &id)?.schedule;
+            scanned.schedule = schedule.as_ref().map(|it| record::Schedule::clone(&it.definition));
+            scanned.schedule_head = schedule.as_ref().map(|it| record::ScheduleHead::clone(&it.head));
+        } else if listed.close_time.is_some() {
+            let head = loader::head(self.rows, self.slot, &run_id)?.ok_or_else(|| unreadable(&id, "no head"))?;
+            (scanned.next_event_id, scanned.skips_time) = (head.next_event_id, head.time_skipping.is_some());
+        } else {
+            let run = self.load(&id, &run_id)?;
+            scanned.next_event_id = run.head.next_event_id;
+            scanned.activities = run.activities.iter().filter_map(|(_, activity)| if_changed(activity)).collect();
+            scanned.family_timeout = family_timeout(&run).unwrap_or(0);
+        }
+        Ok(scanned_runs::Run { run_id, ..scanned })
+    }
+
+    fn find_obstacles(&self, found: &mut Vec<Obstacle>) -> std::result::Result<(), LoadError> {
+        let mut add = |kind: Kind, encoded_id: &str| {
+            let same = || found.iter().filter(|known| known.kind() == kind);
+            if same().count() < OBSTACLES_PER_KIND && same().all(|known| known.encoded_id != encoded_id) {
+                found.push(Obstacle { kind: kind.into(), encoded_id: encoded_id.to_owned() });
+            }
+        };
+        let Self { rows, slot, namespace_id } = *self;
+        let waiting = [keys::outbox_of_namespace(slot, namespace_id), keys::calls_of_namespace(slot, namespace_id)];
+        for range in waiting.into_iter().chain([keys::quarantined(slot)]) {
+            rows.scan(&range, Direction::Forward, &mut |key, _| {
+                match Key::parse(key) {
+                    Ok((_, Key::Outbox { workflow, .. })) => add(Kind::Message, &workflow),
+                    Ok((_, Key::Call { workflow, .. })) => add(Kind::Callback, &workflow),
+                    Ok((_, Key::Quarantine { namespace, workflow })) if namespace == Id::new(namespace_id) => {
+                        add(Kind::Quarantine, &workflow);
+                    }
+                    _ => {}
+                }
+                ControlFlow::Continue(())
+            })?;
+        }
+        let mut cursor = Cursor::default();
+        loop {
+            let page = self.after(Part::Open, &cursor, 256)?;
+            if page.is_empty() {
+                return Ok(());
+            }
+            for (time, run_id) in page {
+                let (id, _) = self.listing(&run_id)?;
+                self.obstacles_of(&id, &run_id)?.into_iter().for_each(|kind| add(kind, &id.encoded_id));
+                cursor.advance(time, run_id);
+            }
+        }
+    }
+
+    fn obstacles_of(&self, id: &EntityId, run_id: &str) -> std::result::Result<Vec<Kind>, LoadError> {
+        Ok(match id.kind() {
+            EntityKind::Activity | EntityKind::NexusOperation => vec![Kind::Standalone],
+            EntityKind::Schedule => {
+                let schedule = loader::entity(self.rows, self.slot, id)?.schedule;
+                Vec::from_iter(schedule.filter(|it| it.head.time_skipping.is_some()).map(|_| Kind::TimeSkipping))
+            }
+            EntityKind::Workflow => obstacles_of_run(&self.load(id, run_id)?, self.namespace_id),
+        })
+    }
+
+    fn listing(&self, run_id: &str) -> std::result::Result<(EntityId, record::Visibility), LoadError> {
+        let key = Key::Visibility { namespace: Id::new(self.namespace_id), run: Id::new(run_id) };
+        let listed = self.rows.get(&key.encode(self.slot))?.and_then(|row| record::Visibility::decode(row).ok());
+        let listed = listed.ok_or_else(|| {
+            LoadError::Corrupt(format!("run {run_id} has no visibility record; run `bristlecone visibility rebuild`"))
+        })?;
+        let (namespace_id, encoded_id) = (self.namespace_id.to_owned(), listed.workflow_id.clone());
+        Ok((EntityId { namespace_id, encoded_id, namespace: String::new() }, listed))
+    }
+
+    fn load(&self, id: &EntityId, run_id: &str) -> std::result::Result<Run, LoadError> {
+        match loader::run(self.rows, self.slot, id, run_id) {
+            Ok(Some((run, _))) => Ok(run),
+            Ok(None) => Err(unreadable(id, "no history")),
+            Err(LoadError::Corrupt(reason)) => Err(unreadable(id, &reason)),
+            Err(error @ LoadError::Store(_)) => Err(error),
+        }
+    }
+}
+
+fn obstacles_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
+    let is_other = |id: &String| !id.is_empty() && id != namespace_id;
+    // Such a callback leads to a Nexus caller in this cluster, which Temporal cannot find.
+    let has_local_caller = run
+        .started
+        .completion_callbacks
+        .iter()
+        .chain(&run.head.attached_callbacks)
+        .any(|callback| !matches!(&callback.variant, Some(Variant::Nexus(nexus)) if nexus.url.starts_with("http")));
+    let has_relative_elsewhere = is_other(&run.started.parent_workflow_namespace_id)
+        || run.children.iter().any(|(_, child)| is_other(&child.namespace_id));
+    // Temporal would measure this timeout from the first attempt, and fail the activity at once.
+    let would_time_out = |activity: &record::Activity| {
+        let to_start = duration_nanos(activity.schedule_to_start_timeout.as_ref());
+        let to_close = duration_nanos(activity.schedule_to_close_timeout.as_ref());
+        activity.attempt > 1 && to_start > 0 && (to_close == 0 || to_start < to_close)
+    };
+    let activities = || run.activities.iter().map(|(_, activity)| activity);
+    let is_large = run.head.next_event_id > TEMPORAL_EVENTS_MAX || run.head.history_size > TEMPORAL_HISTORY_BYTES_MAX;
+    let checks = [
+        (Kind::RunningActivity, activities().any(|activity| activity.started_time.is_some())),
+        (Kind::NexusOperation, !run.nexus_operations.is_empty()),
+        (Kind::RunningWorkflowTask, run.has_started_task() || !run.buffered.is_empty()),
+        (Kind::BatchJob, run.started.workflow_type.as_ref().is_some_and(|it| it.name.starts_with(BATCH_JOB_TYPE))),
+        (Kind::TimeSkipping, run.head.time_skipping.is_some()),
+        (Kind::OtherNamespace, has_local_caller || has_relative_elsewhere),
+        (Kind::LargeHistory, is_large),
+        (Kind::RetryWithStartTimeout, activities().any(would_time_out)),
+    ];
+    checks.into_iter().filter_map(|(kind, applies)| applies.then_some(kind)).collect()
+}
+
+fn if_changed(activity: &record::Activity) -> Option<record::Activity> {
+    let has_run = activity.attempt > 1 || activity.started_time.is_some();
+    (has_run || activity.paused || activity.original_options.is_some()).then(|| record::Activity {
+        heartbeat_details: None,
+        last_failure: None,
+        ..activity.clone()
+    })
+}
+
+fn family_timeout(run: &Run) -> Option<i64> {
+    let has_family = run.started.parent_workflow_execution.is_some() || !run.children.is_empty();
+    let of_run = Some(duration_nanos(run.started.workflow_run_timeout.as_ref())).filter(|timeout| *timeout > 0);
+    let of_chain = run.started.workflow_execution_expiration_time.as_ref().map(nanos).filter(|time| *time > 0);
+    let times = of_run.map(|timeout| run.start_time.saturating_add(timeout)).into_iter().chain(of_chain);
+    times.min().filter(|_| has_family)
+}
+
+fn unreadable(id: &EntityId, reason: &str) -> LoadError {
+    LoadError::Corrupt(format!("a run of {:?} cannot be read ({reason}); delete it", id.business_id()))
+}

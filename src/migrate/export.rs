@@ -1,0 +1,445 @@
+//! Moves a namespace to Temporal. The job runs on the metadata leader, and any later leader continues it.
+//!
+//! # Contract
+//! Temporal cannot hold a namespace or replace an imported run. So closed runs are copied while applications run, but
+//! open runs only once, while the namespace is held here. Everything is read back before one entry passes the ownership.
+//!
+//! | Phase | The job | After a crash |
+//! | --- | --- | --- |
+//! | `ExportCopying` | copies settings and closed runs | starts over, and only compares the runs that exist |
+//! | `ExportDraining` | waits for running activities | waits on |
+//! | `ExportQuiescing` | waits for workflow tasks and messages | waits on |
+//! | `ExportHeld` | checks again after a fence, and copies the rest | starts over, unless the copy is complete |
+//! | `ExportUndoing` | deletes a copy that has open runs | starts over |
+//!
+//! The namespace in Temporal says how far the copy has come (`target::Stage`). A cluster that is restored from a backup
+//! taken during the export therefore never deletes a copy that has been handed over.
+
+mod obstacles;
+mod runs;
+mod schedules;
+mod settings;
+mod target;
+pub mod wire;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_engine::metadata::Meta;
+use bristlecone_engine::routing::{HistoryClient, NamespaceData};
+use bristlecone_machine::reply;
+use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::{Finding, Migration, Options, Phase, Progress, finding};
+use bristlecone_proto::node::migration_change::{Advance, Kind, Report};
+use bristlecone_proto::node::scan_runs::{Cursor, Part};
+use bristlecone_proto::record::Namespace;
+use bristlecone_storage::planted;
+use bristlecone_storage::runtime::{Clock, interval};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Status;
+
+pub use self::settings::{RoutingChange, routing_changes};
+pub use self::target::prepare;
+use self::target::{Stage, Target};
+use crate::job::Context;
+use crate::rename::Rename;
+use crate::temporal::{self, Client, Dialer};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Copying while live ends with the first round that has at most this many runs.
+const CAUGHT_UP_RUNS: usize = 100;
+/// How long the deletion of a failed copy is tried.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What the job needs of the node.
+struct ExportJob {
+    meta: Meta,
+    data: Arc<NamespaceData>,
+    history: HistoryClient,
+    dialer: Arc<dyn Dialer>,
+    clock: Arc<dyn Clock>,
+}
+
+/// Why a step has failed.
+#[derive(Debug)]
+enum Error {
+    /// The same step may succeed later.
+    Transient(String),
+    /// The export cannot succeed. The text has the remedy.
+    Fatal(String),
+}
+
+type Result<T> = std::result::Result<T, Error>;
+
+/// One leader's work on one export.
+struct Export<'a> {
+    job: &'a ExportJob,
+    id: &'a str,
+    attempt: u64,
+    target: Target,
+    rename: Rename,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// By slot: how far the closed runs have been copied.
+    closed: BTreeMap<u32, Cursor>,
+    progress: Progress,
+    /// The obstacles that the latest check has found.
+    waits_for: Option<String>,
+    /// By subject: a message, and to how many things it applies.
+    notes: BTreeMap<&'static str, (&'static str, u64)>,
+    /// The settings that Temporal has.
+    copied_settings: Option<Namespace>,
+    /// The earliest time at which a copied run with open relatives times out, and its workflow id.
+    family_timeout: Option<(i64, String)>,
+}
+
+/// Exports namespaces, one at a time, until the node stops.
+pub async fn run(context: Context) {
+    let Context { meta, data, history, dialer, clock, .. } = context;
+    ExportJob { meta, data, history, dialer, clock }.run().await;
+}
+
+impl ExportJob {
+    async fn run(self) {
+        let mut ticker = interval(RETRY_PAUSE);
+        loop {
+            ticker.tick().await;
+            let Some((namespace, migration)) = self.current() else { continue };
+            let is_same = |(now, its): &(Namespace, Migration)| {
+                let is_undoing = |migration: &Migration| migration.phase() == Phase::ExportUndoing;
+                (&now.id, its.attempt, &its.endpoint, its.options, is_undoing(its))
+                    == (
+                        &namespace.id,
+                        migration.attempt,
+                        &migration.endpoint,
+                        migration.options,
+                        is_undoing(&migration),
+                    )
+            };
+            let superseded = async {
+                while self.current().as_ref().is_some_and(is_same) {
+                    sleep(RETRY_PAUSE).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = self.work_on(&namespace, &migration) => {}
+                () = superseded => {}
+            }
+        }
+    }
+
+    /// Returns the export that this node must work on. Those that delay applications come first.
+    fn current(&self) -> Option<(Namespace, Migration)> {
+        let view = self.meta.view();
+        if !self.meta.group().leadership().borrow().is_local || view.is_held() {
+            return None;
+        }
+        let records = view.namespaces().map(|entry| &entry.record);
+        // The export of a clone's original is not its own. It can only be aborted.
+        let is_own = |phase: Phase| is_unfinished(phase) && !(view.is_clone() && phase.is_exporting());
+        let unfinished = records.filter(|record| is_own(record.migration_phase()));
+        let namespace = unfinished.max_by_key(|record| record.migration_phase().pauses_activities())?;
+        Some((namespace.clone(), namespace.migration.as_deref()?.clone()))
+    }
+
+    async fn work_on(&self, namespace: &Namespace, migration: &Migration) {
+        let (id, attempt) = (namespace.id.as_str(), migration.attempt);
+        let connection = self.dialer.dial(&migration.endpoint.clone().unwrap_or_default());
+        let target = connection.map(|connection| {
+            Target::new(Client::new(connection, &migration.remote_namespace), id, migration.options.unwrap_or_default())
+        });
+        if migration.phase() == Phase::ExportUndoing {
+            return self.undo(namespace, migration, target.ok().filter(|_| !self.meta.view().is_clone())).await;
+        }
+        let rename = Rename {
+            from_name: namespace.name.clone(),
+            from_id: id.to_owned(),
+            to_name: migration.remote_namespace.clone(),
+            to_id: migration.remote_namespace_id.clone(),
+        };
+        let failure = match target {
+            Err(status) => status.message().to_owned(),
+            Ok(target) => {
+                let export = Export { job: self, id, attempt, target, rename, state: Mutex::default() };
+                let outcome = tokio::select! {
+                    biased;
+                    outcome = export.drive() => outcome,
+                    never = export.keep_reporting() => match never {},
+                };
+                let Err(Error::Fatal(failure) | Error::Transient(failure)) = outcome else { return };
+                failure
+            }
+        };
+        tracing::warn!(namespace = namespace.name, failure, "the export has failed");
+        // Applications may be waiting, and a new attempt would not know the reason.
+        while let Some((_, now)) = self.current().filter(|(_, now)| now.phase().is_exporting())
+            && self.advance(id, attempt, now.phase(), Phase::ExportUndoing, &failure).await.is_err()
+        {
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Deletes a copy that has open runs, which must never run, and reports what remains in Temporal.
+    async fn undo(&self, namespace: &Namespace, migration: &Migration, target: Option<Target>) {
+        let (name, until) = (&migration.remote_namespace, Instant::now() + UNDO_TIMEOUT);
+        let mut remains = None;
+        while let Some(target) = target.as_ref().filter(|_| remains.is_none() && Instant::now() < until) {
+            match target.delete_if_unfinished(&migration.remote_namespace_id).await {
+                Ok(stage) => remains = Some(stage),
+                Err(Error::Transient(_)) => sleep(RETRY_PAUSE).await,
+                Err(Error::Fatal(_)) => break,
+            }
+        }
+        let message = match remains {
+            Some(None) => "its copy has been deleted".to_owned(),
+            Some(Some(Stage::Closed)) => "it keeps the closed runs that were copied, for the next export".to_owned(),
+            Some(Some(Stage::Open | Stage::Complete)) | None => format!(
+                "it may have copies of open runs, which must not run; delete it with `temporal operator namespace \
+                 delete --namespace {name}`"
+            ),
+        };
+        let findings = vec![self.finding(finding::Kind::Note, format!("namespace {name} in Temporal"), message)];
+        let progress = migration.progress.clone().map(|progress| Progress { error: String::new(), ..progress });
+        let report = Kind::Report(Report { progress, findings });
+        drop(self.meta.change_migration(&namespace.id, migration.attempt, report, deadline()).await);
+        drop(self.advance(&namespace.id, migration.attempt, Phase::ExportUndoing, Phase::ExportStopped, "").await);
+    }
+
+    async fn advance(&self, id: &str, attempt: u64, from: Phase, to: Phase, failure: &str) -> Result<()> {
+        let step = Kind::Advance(Advance { from: from.into(), to: to.into(), failure: failure.to_owned() });
+        let namespace = self.meta.change_migration(id, attempt, step, deadline()).await?;
+        tracing::info!(namespace = namespace.name, phase = to.label(), "the export has entered a new phase");
+        Ok(())
+    }
+
+    fn finding(&self, kind: finding::Kind, subject: String, message: String) -> Finding {
+        Finding { kind: kind.into(), subject, message, time: Some(timestamp(self.clock.wall())) }
+    }
+}
+
+impl Export<'_> {
+    /// Takes the export to its commit, unless it fails or is aborted.
+    async fn drive(&self) -> Result<()> {
+        let mut pause_end = None;
+        loop {
+            let namespace = self.namespace()?;
+            let migration = namespace.migration.as_deref().cloned().unwrap_or_default();
+            let (phase, options) = (migration.phase(), migration.options.unwrap_or_default());
+            if !phase.is_exporting() {
+                return Ok(());
+            }
+            self.target.set_paced(phase == Phase::ExportCopying);
+            let step = if phase == Phase::ExportCopying {
+                self.copy_while_live().await
+            } else if phase == Phase::ExportDraining {
+                self.drain(self.end_of(&migration, options.drain_timeout), options).await
+            } else {
+                let end = *pause_end.get_or_insert_with(|| self.end_of(&migration, options.pause_max));
+                let step = timeout_at(end, self.pause(phase, options)).await;
+                step.unwrap_or_else(|_| Err(self.pause_exceeded()))
+            };
+            if step.is_ok() {
+                self.state.lock().progress.error.clear();
+            }
+            match step {
+                Ok(next) if next == phase => sleep(DRAIN_CHECK_INTERVAL).await,
+                Ok(next) => {
+                    self.report().await;
+                    if self.job.advance(self.id, self.attempt, phase, next, "").await.is_err() {
+                        sleep(RETRY_PAUSE).await;
+                    }
+                }
+                Err(Error::Transient(reason)) => self.wait_after(reason).await,
+                Err(fatal @ Error::Fatal(_)) => return Err(fatal),
+            }
+            if pause_end.is_some_and(|end| end <= Instant::now()) && self.namespace()?.migration_phase().is_exporting()
+            {
+                return Err(self.pause_exceeded());
+            }
+        }
+    }
+
+    async fn copy_while_live(&self) -> Result<Phase> {
+        self.require_stage(&[Stage::Closed]).await?;
+        obstacles::refuse_lasting(&self.obstacles().await?)?;
+        loop {
+            self.copy_settings().await?;
+            if self.copy_closed_runs().await? <= CAUGHT_UP_RUNS {
+                break;
+            }
+        }
+        self.state.lock().progress.is_first_pass_done = true;
+        obstacles::refuse_lasting(&self.obstacles().await?)?;
+        Ok(Phase::ExportDraining)
+    }
+
+    async fn drain(&self, end: Instant, options: Options) -> Result<Phase> {
+        self.copy_settings().await?;
+        self.copy_closed_runs().await?;
+        let found = self.obstacles().await?;
+        obstacles::refuse_lasting(&found)?;
+        let is_late = end <= Instant::now();
+        match obstacles::slow(&found, is_late && options.restarts_activities) {
+            None => {
+                self.state.lock().waits_for = None;
+                Ok(Phase::ExportQuiescing)
+            }
+            Some(reason) if is_late => Err(Error::Fatal(format!("--drain-timeout has passed, and {reason}"))),
+            Some(reason) => {
+                self.state.lock().waits_for = Some(reason);
+                Ok(Phase::ExportDraining)
+            }
+        }
+    }
+
+    /// Does the work of a phase in which applications wait. Returns the next phase.
+    async fn pause(&self, phase: Phase, options: Options) -> Result<Phase> {
+        if phase == Phase::ExportHeld {
+            self.job.data.fence_shards(self.id, deadline()).await?;
+        }
+        let found = self.obstacles().await?;
+        obstacles::refuse_lasting(&found)?;
+        if let Some(reason) =
+            obstacles::all(&found, options.restarts_activities).filter(|_| !planted!(ExportedUnsettled))
+        {
+            self.state.lock().waits_for = Some(reason);
+            return Ok(Phase::ExportQuiescing);
+        }
+        self.state.lock().waits_for = None;
+        if phase != Phase::ExportHeld {
+            return Ok(Phase::ExportHeld);
+        }
+        if self.require_stage(&[Stage::Closed, Stage::Open, Stage::Complete]).await? != Stage::Complete {
+            self.copy_settings().await?;
+            while self.copy_closed_runs().await? > 0 {}
+            self.target.set_stage(Stage::Open).await?;
+            self.copy_routing().await?;
+            self.copy_open_runs().await?;
+            self.target.set_stage(Stage::Complete).await?;
+        }
+        Ok(Phase::Exported)
+    }
+
+    async fn require_stage(&self, allowed: &[Stage]) -> Result<Stage> {
+        let stage = self.target.stage(&self.rename.to_id).await?;
+        stage.filter(|stage| allowed.contains(stage)).ok_or_else(|| {
+            let name = &self.rename.to_name;
+            Error::Fatal(format!("namespace {name} in Temporal was deleted, or changed by another export"))
+        })
+    }
+
+    async fn obstacles(&self) -> Result<Vec<obstacles::Obstacle>> {
+        Ok(self.job.data.scan_runs(self.id, Part::Obstacles, &BTreeMap::new(), deadline()).await?.obstacles)
+    }
+
+    fn namespace(&self) -> Result<Namespace> {
+        let view = self.job.meta.view();
+        let entry = view.namespace_by_id(self.id).ok_or_else(|| Error::Fatal("the namespace was deleted".into()))?;
+        Ok(entry.record.clone())
+    }
+
+    /// Returns when a phase that may last for `limit` must end.
+    fn end_of(&self, migration: &Migration, limit: Option<prost_types::Duration>) -> Instant {
+        let limit = duration_nanos(limit.as_ref());
+        let end = migration.changed.as_ref().map_or(0, nanos).saturating_add(limit);
+        let left = end.saturating_sub(self.job.clock.wall()).min(limit);
+        Instant::now() + Duration::from_nanos(u64::try_from(left).unwrap_or(0))
+    }
+
+    fn pause_exceeded(&self) -> Error {
+        let state = self.state.lock();
+        let error = Some(state.progress.error.as_str()).filter(|error| !error.is_empty());
+        let reason = state.waits_for.as_deref().or(error).unwrap_or("not all runs have been copied; allow more time");
+        Error::Fatal(format!("--max-pause has passed, and {reason}"))
+    }
+
+    /// Repeats a step that has failed for a transient reason.
+    async fn retry<T, F: Future<Output = Result<T>>>(&self, step: impl Fn() -> F) -> Result<T> {
+        loop {
+            match step().await {
+                Err(Error::Transient(reason)) => self.wait_after(reason).await,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn wait_after(&self, reason: String) {
+        tracing::info!(namespace = self.rename.from_name, reason, "a step of the export has failed; will retry");
+        self.state.lock().progress.error = reason;
+        sleep(RETRY_PAUSE).await;
+    }
+
+    /// Counts something that differs in Temporal.
+    fn note(&self, subject: &'static str, message: &'static str, count: usize) {
+        if count > 0 {
+            self.state.lock().notes.entry(subject).or_insert((message, 0)).1 += count as u64;
+        }
+    }
+
+    async fn keep_reporting(&self) -> Infallible {
+        loop {
+            sleep(REPORT_INTERVAL).await;
+            self.report().await;
+        }
+    }
+
+    async fn report(&self) {
+        let report = {
+            let state = self.state.lock();
+            let notes = state.notes.iter().map(|(subject, (message, count))| {
+                self.job.finding(finding::Kind::Note, format!("{subject} ({count})"), (*message).to_owned())
+            });
+            let waiting = state.waits_for.clone().map(|it| self.job.finding(finding::Kind::Note, "waiting".into(), it));
+            Report { progress: Some(state.progress.clone()), findings: waiting.into_iter().chain(notes).collect() }
+        };
+        drop(self.job.meta.change_migration(self.id, self.attempt, Kind::Report(report), deadline()).await);
+    }
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        match rejection.code {
+            reply::code::DATA_LOSS => Self::Fatal(rejection.message),
+            _ => Self::Transient(rejection.message),
+        }
+    }
+}
+
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        let message = format!("Temporal says: {} ({:?})", status.message(), status.code());
+        // gRPC reports an oversized message with the code of a rate limit.
+        let is_transient = temporal::is_transient(&status) && !message.contains("larger than max");
+        if is_transient { Self::Transient(message) } else { Self::Fatal(message) }
+    }
+}
+
+impl Error {
+    /// Names what a step was about.
+    fn about(self, subject: &str) -> Self {
+        match self {
+            Self::Transient(reason) => Self::Transient(format!("{subject}: {reason}")),
+            Self::Fatal(reason) => Self::Fatal(format!("{subject}: {reason}")),
+        }
+    }
+}
+
+/// Returns whether the job has work to do in this phase.
+pub fn is_unfinished(phase: Phase) -> bool {
+    phase.is_exporting() || phase == Phase::ExportUndoing
+}
+
+fn deadline() -> Instant {
+    Instant::now() + CALL_TIMEOUT
+}

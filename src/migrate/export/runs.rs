@@ -1,0 +1,347 @@
+//! Copies runs with Temporal's `ImportWorkflowExecution`, and reads each one back.
+//!
+//! # Contract
+//! The runs of a workflow id are imported one at a time, oldest first, and each gets higher task ids than the one
+//! before. Temporal takes a run with lower ones for the loser of a conflict, and applies its signals to the current run.
+//! A run that exists is never imported again, because Temporal would report success and keep the old events.
+
+use std::collections::BTreeMap;
+
+use bristlecone_machine::reply::code;
+use bristlecone_machine::time::duration_nanos;
+use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::node::scan_runs::{Cursor, Part};
+use bristlecone_proto::node::scanned_runs::Run;
+use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
+use bristlecone_proto::temporal::api::common::v1::{DataBlob, WorkflowExecution};
+use bristlecone_proto::temporal::api::enums::v1::{EncodingType, EventType};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
+use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflowservice::v1 as api;
+use bristlecone_proto::{EntityKind, record};
+use bristlecone_storage::runtime::compute;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+use prost_types::FieldMask;
+use tonic::Code;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::target::if_found;
+use super::wire::{ImportRequest, ImportResponse, VersionHistory, VersionHistoryItem};
+use super::{Error, Export, Result, deadline, settings};
+use crate::temporal::ADMIN_SERVICE;
+
+/// Each copy holds about one page of events, in up to three forms.
+const CONCURRENT_COPIES: usize = 8;
+const PAGE_EVENTS: u32 = 256;
+/// An import request gets no further batch at this size. Temporal accepts 4 MiB.
+const REQUEST_BYTES: usize = 1 << 20;
+/// A closed run that Temporal would delete within this many nanoseconds is not copied.
+const RETENTION_MARGIN: i64 = 300_000_000_000;
+/// The fields of `ActivityOptions` that an operator can change in every supported release.
+const OPTION_PATHS: [&str; 9] = [
+    "task_queue.name",
+    "schedule_to_close_timeout",
+    "schedule_to_start_timeout",
+    "start_to_close_timeout",
+    "heartbeat_timeout",
+    "retry_policy.initial_interval",
+    "retry_policy.backoff_coefficient",
+    "retry_policy.maximum_interval",
+    "retry_policy.maximum_attempts",
+];
+
+impl Export<'_> {
+    /// Copies the next few closed runs of each slot. Returns how many there were.
+    pub(super) async fn copy_closed_runs(&self) -> Result<usize> {
+        let cursors = self.state.lock().closed.clone();
+        let runs = self.job.data.scan_runs(self.id, Part::Closed, &cursors, deadline()).await?.runs;
+        let count = runs.len();
+        self.copy_all(runs, Part::Closed).await?;
+        Ok(count)
+    }
+
+    /// Copies all open runs and schedules. The namespace must be held.
+    pub(super) async fn copy_open_runs(&self) -> Result<()> {
+        // A schedule starts workflows as soon as it exists, and one of them could take the id of an open run.
+        for is_schedule in [false, true] {
+            let mut cursors: BTreeMap<u32, Cursor> = BTreeMap::new();
+            loop {
+                let scan = || async { Ok(self.job.data.scan_runs(self.id, Part::Open, &cursors, deadline()).await?) };
+                let mut runs = self.retry(scan).await?.runs;
+                if runs.is_empty() {
+                    break;
+                }
+                runs.iter().for_each(|run| cursors.entry(run.slot).or_default().advance(run.time, run.run_id.clone()));
+                runs.retain(|run| run.schedule.is_some() == is_schedule);
+                self.copy_all(runs, Part::Open).await?;
+            }
+            // Timers run in Temporal from the import on, and a relative that was not there yet has missed the news.
+            let earliest = self.state.lock().family_timeout.take();
+            if let Some((_, workflow_id)) = earliest.filter(|(time, _)| *time <= self.job.clock.wall()) {
+                let reason =
+                    format!("workflow {workflow_id:?} timed out while its relatives were copied; export again");
+                return Err(Error::Fatal(reason));
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_all(&self, runs: Vec<Run>, part: Part) -> Result<()> {
+        let mut by_slot: BTreeMap<u32, Vec<Run>> = BTreeMap::new();
+        for run in runs {
+            by_slot.entry(run.slot).or_default().push(run);
+        }
+        let copies: Vec<_> = by_slot.into_values().map(|runs| self.copy_in_order(runs, part)).collect();
+        stream::iter(copies).buffer_unordered(CONCURRENT_COPIES).try_collect().await
+    }
+
+    async fn copy_in_order(&self, runs: Vec<Run>, part: Part) -> Result<()> {
+        for run in runs {
+            self.retry(|| self.copy(&run, part)).await?;
+            let mut state = self.state.lock();
+            state.progress.error.clear();
+            if run.family_timeout != 0 && state.family_timeout.as_ref().is_none_or(|it| run.family_timeout < it.0) {
+                state.family_timeout = Some((run.family_timeout, run.encoded_id));
+            }
+            if part == Part::Closed {
+                state.closed.entry(run.slot).or_default().advance(run.time, run.run_id);
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy(&self, run: &Run, part: Part) -> Result<()> {
+        let (kind, id) = EntityKind::decode(&run.encoded_id);
+        if let (Some(schedule), Some(head)) = (&run.schedule, &run.schedule_head) {
+            return self.copy_schedule(schedule, head).await.map_err(|error| error.about(&format!("schedule {id:?}")));
+        }
+        if kind != EntityKind::Workflow || run.is_batch_job {
+            let message = "have closed, and are not copied, because Temporal imports only workflows";
+            self.note("standalone activities, Nexus operations and batch jobs", message, 1);
+            return Ok(());
+        }
+        self.copy_run(run, part).await.map_err(|error| error.about(&format!("workflow {id:?}, run {}", run.run_id)))
+    }
+
+    async fn copy_run(&self, run: &Run, part: Part) -> Result<()> {
+        if run.skips_time {
+            return Err(Error::Fatal("it uses time skipping, which Temporal cannot import; delete it".into()));
+        }
+        let retention = duration_nanos(Some(&settings::retention(&self.namespace()?)));
+        if part == Part::Closed && run.time.saturating_add(retention - RETENTION_MARGIN) < self.job.clock.wall() {
+            self.note("closed runs", "are not copied, because Temporal's retention would delete them at once", 1);
+            return Ok(());
+        }
+        let execution = WorkflowExecution { workflow_id: run.encoded_id.clone(), run_id: run.run_id.clone() };
+        let latest = self.last_task_id(&WorkflowExecution { run_id: String::new(), ..execution.clone() }).await?;
+        let exists = latest.is_some() && self.last_task_id(&execution).await?.is_some();
+        let after = Some(latest.unwrap_or(0)).filter(|_| !exists);
+        let Some(digests) = self.import(run, &execution, after).await? else { return Ok(()) };
+        self.compare(&execution, &digests, part).await?;
+        for activity in &run.activities {
+            self.copy_operator_changes(&execution, activity).await?;
+        }
+        let restarted = run.activities.iter().filter(|it| it.attempt > 1 || it.started_time.is_some()).count();
+        self.note("pending activities", "start again at attempt 1, without their heartbeat details", restarted);
+        let mut state = self.state.lock();
+        state.progress.runs_copied += 1;
+        state.progress.runs_total = state.progress.runs_total.max(state.progress.runs_copied);
+        Ok(())
+    }
+
+    /// Returns the task id of a run's last event in Temporal, or `None` if there is no such run.
+    async fn last_task_id(&self, execution: &WorkflowExecution) -> Result<Option<i64>> {
+        let request = api::GetWorkflowExecutionHistoryReverseRequest {
+            namespace: self.target.name(),
+            execution: Some(execution.clone()),
+            maximum_page_size: 1,
+            next_page_token: Bytes::new(),
+        };
+        let page: Option<api::GetWorkflowExecutionHistoryReverseResponse> =
+            if_found(self.target.workflow("GetWorkflowExecutionHistoryReverse", &request).await)?;
+        Ok(page.map(|page| page.history.unwrap_or_default().events.iter().map(|it| it.task_id).max().unwrap_or(0)))
+    }
+
+    /// Reads a run, and imports it with task ids above `after`, unless that is `None`. Returns a digest of each event,
+    /// or `None` if the run has been deleted here.
+    async fn import(&self, run: &Run, execution: &WorkflowExecution, after: Option<i64>) -> Result<Option<Vec<u64>>> {
+        let entity = EntityId::new(self.id, &self.rename.from_name, EntityKind::Workflow, &run.encoded_id);
+        let items = vec![VersionHistoryItem { event_id: run.next_event_id - 1 }];
+        let mut request = ImportRequest {
+            namespace: self.target.name(),
+            execution: Some(execution.clone()),
+            version_history: Some(VersionHistory { items }),
+            ..ImportRequest::default()
+        };
+        let (mut digests, mut first, end) = (Vec::new(), 1, run.next_event_id);
+        while first != 0 {
+            let read = self.job.history.read_events(&entity, &run.run_id, first, end, PAGE_EVENTS, false, deadline());
+            let page = match read.await {
+                Err(rejection) if rejection.code == code::NOT_FOUND => return Ok(None),
+                page => page?,
+            };
+            first = page.next_event_id;
+            for batch in page.batches {
+                let data = compute(|| self.convert(batch, after.unwrap_or(0), &mut digests))?;
+                if after.is_none() {
+                    continue;
+                }
+                if !request.history_batches.is_empty() && request.encoded_len() + data.len() > REQUEST_BYTES {
+                    self.send_batches(&mut request).await?;
+                }
+                self.state.lock().progress.bytes_copied += data.len() as u64;
+                request.history_batches.push(DataBlob { encoding_type: EncodingType::Proto3.into(), data });
+            }
+        }
+        if digests.len() as i64 != end - 1 {
+            return Err(Error::Transient(format!("only {} of its {} events could be read", digests.len(), end - 1)));
+        }
+        if after.is_some() {
+            self.send_batches(&mut request).await?;
+            self.send_batches(&mut request).await?;
+        }
+        Ok(Some(digests))
+    }
+
+    fn convert(&self, batch: Bytes, after_task_id: i64, digests: &mut Vec<u64>) -> Result<Bytes> {
+        let corrupt = |error| Error::Fatal(format!("its history is corrupt ({error}); delete it"));
+        let mut history = History::decode(batch).map_err(corrupt)?;
+        for event in &mut history.events {
+            self.rename.apply(event);
+            (event.version, event.task_id) = (0, event.task_id.max(after_task_id.saturating_add(event.event_id)));
+            if let Some(A::WorkflowExecutionStartedEventAttributes(started)) = &mut event.attributes {
+                started.parent_initiated_event_version = 0;
+            }
+            digests.push(digest(event.clone()));
+        }
+        Ok(history.encode_to_vec().into())
+    }
+
+    /// Sends the request's batches and takes them out of it.
+    async fn send_batches(&self, request: &mut ImportRequest) -> Result<()> {
+        let response: ImportResponse = match self.target.call(ADMIN_SERVICE, "ImportWorkflowExecution", &*request).await
+        {
+            Err(status) if status.code() == Code::InvalidArgument && is_about_an_attribute(status.message()) => {
+                let remedy = "if that search attribute was removed here, create it again";
+                return Err(Error::Fatal(format!("Temporal says: {}; {remedy}", status.message())));
+            }
+            response => response?,
+        };
+        (request.token, request.history_batches) = (response.token, Vec::new());
+        Ok(())
+    }
+
+    /// Reads a history back. Temporal may have added events to an open run by itself, such as a fired timer.
+    async fn compare(&self, execution: &WorkflowExecution, digests: &[u64], part: Part) -> Result<()> {
+        let differs = |problem: String| {
+            let name = self.target.name();
+            Err(Error::Fatal(format!("{problem}. Delete namespace {name} in Temporal if it remains, and export again")))
+        };
+        let mut request = api::GetWorkflowExecutionHistoryRequest {
+            namespace: self.target.name(),
+            execution: Some(execution.clone()),
+            maximum_page_size: PAGE_EVENTS.cast_signed(),
+            skip_archival: true,
+            ..api::GetWorkflowExecutionHistoryRequest::default()
+        };
+        let mut expected = digests.iter();
+        loop {
+            let page: api::GetWorkflowExecutionHistoryResponse =
+                self.target.workflow("GetWorkflowExecutionHistory", &request).await?;
+            let mut events = page.history.unwrap_or_default().events;
+            for blob in page.raw_history {
+                events.extend(crate::temporal::decode::<History>("GetWorkflowExecutionHistory", blob.data)?.events);
+            }
+            for event in events {
+                let (event_id, kind) = (event.event_id, event.event_type());
+                match expected.next() {
+                    Some(expected) if *expected == digest(event) => {}
+                    Some(_) => return differs(format!("event {event_id} ({kind:?}) is different in Temporal")),
+                    None if part == Part::Open && !is_from_a_client(kind) => {}
+                    None => return differs(format!("a client or worker has added event {event_id} in Temporal")),
+                }
+            }
+            if page.next_page_token.is_empty() {
+                let missing = expected.len();
+                return if missing == 0 {
+                    Ok(())
+                } else {
+                    differs(format!("Temporal lacks its last {missing} events"))
+                };
+            }
+            request.next_page_token = page.next_page_token;
+        }
+    }
+
+    /// Repeats what an operator has done to an activity, which no event records.
+    async fn copy_operator_changes(&self, execution: &WorkflowExecution, activity: &record::Activity) -> Result<()> {
+        let (namespace, execution, id) = (self.target.name(), Some(execution.clone()), activity.activity_id.clone());
+        if activity.original_options.is_some() {
+            let options = ActivityOptions {
+                task_queue: Some(TaskQueue { name: activity.task_queue.clone(), ..TaskQueue::default() }),
+                schedule_to_close_timeout: activity.schedule_to_close_timeout,
+                schedule_to_start_timeout: activity.schedule_to_start_timeout,
+                start_to_close_timeout: activity.start_to_close_timeout,
+                heartbeat_timeout: activity.heartbeat_timeout,
+                retry_policy: activity.retry_policy.clone(),
+                ..ActivityOptions::default()
+            };
+            let update = api::UpdateActivityOptionsRequest {
+                namespace: namespace.clone(),
+                execution: execution.clone(),
+                identity: settings::IDENTITY.into(),
+                activity_options: Some(options),
+                update_mask: Some(FieldMask { paths: OPTION_PATHS.map(String::from).into() }),
+                activity: Some(api::update_activity_options_request::Activity::Id(id.clone())),
+                restore_original: false,
+            };
+            // The activity may have timed out since the import.
+            if_found(self.target.workflow::<()>("UpdateActivityOptions", &update).await)?;
+        }
+        if activity.paused {
+            let pause = api::PauseActivityRequest {
+                namespace,
+                execution,
+                identity: activity.paused_by.clone(),
+                reason: activity.pause_reason.clone(),
+                activity: Some(api::pause_activity_request::Activity::Id(id)),
+                request_id: String::new(),
+            };
+            if_found(self.target.workflow::<()>("PauseActivity", &pause).await)?;
+        }
+        Ok(())
+    }
+}
+
+/// Hashes an event, without what an import or a read may change.
+fn digest(mut event: HistoryEvent) -> u64 {
+    event.task_id = 0;
+    let search_attributes = match &mut event.attributes {
+        Some(A::WorkflowExecutionStartedEventAttributes(it)) => it.search_attributes.as_mut(),
+        Some(A::UpsertWorkflowSearchAttributesEventAttributes(it)) => it.search_attributes.as_mut(),
+        Some(A::WorkflowExecutionContinuedAsNewEventAttributes(it)) => it.search_attributes.as_mut(),
+        Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(it)) => it.search_attributes.as_mut(),
+        _ => None,
+    };
+    if let Some(attributes) = search_attributes {
+        attributes.indexed_fields.values_mut().for_each(|value| drop(value.metadata.remove("type")));
+    }
+    xxh3_64(&event.encode_to_vec())
+}
+
+fn is_about_an_attribute(message: &str) -> bool {
+    message.contains("no mapping defined") || message.contains("search attribute")
+}
+
+fn is_from_a_client(kind: EventType) -> bool {
+    matches!(
+        kind,
+        EventType::WorkflowTaskStarted
+            | EventType::WorkflowExecutionSignaled
+            | EventType::WorkflowExecutionTerminated
+            | EventType::ActivityTaskCompleted
+    )
+}

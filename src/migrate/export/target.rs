@@ -1,0 +1,215 @@
+//! The namespace in Temporal that an export fills, and the calls to it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::Options;
+use bristlecone_proto::record::Namespace;
+use bristlecone_proto::temporal::api::namespace::v1::{NamespaceInfo, UpdateNamespaceInfo};
+use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1 as api;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::{Code, Status};
+
+use super::{Error, Result, settings};
+use crate::source;
+use crate::temporal::{self, Client, OPERATOR_SERVICE, WORKFLOW_SERVICE};
+
+/// The key in the namespace's data that holds its [`Stage`].
+pub(super) const STAGE_KEY: &str = "bristlecone.export";
+/// A call that Temporal's rate limits reject is repeated this often, with growing pauses.
+const THROTTLED_ATTEMPTS: u32 = 10;
+const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
+
+/// How far the copy in Temporal has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// It has only closed runs, which never change, so a later export can use them.
+    Closed,
+    /// It may have open runs and schedules, which are outdated as soon as this cluster resumes.
+    Open,
+    /// It has everything, and may have been handed over.
+    Complete,
+}
+
+/// Makes calls for one export, at a bounded rate while applications are not waiting.
+pub(super) struct Target {
+    client: Client,
+    /// The id of the namespace that is exported.
+    origin: String,
+    call_interval: Duration,
+    is_paced: AtomicBool,
+    next_call: Mutex<Instant>,
+}
+
+/// Checks that Temporal accepts imports, and creates the namespace of `client` unless it is there, and empty but for
+/// the closed runs of an earlier export. Returns its id.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` with the remedy, or `UNAVAILABLE` if Temporal does not respond.
+pub async fn prepare(client: Client, namespace: &Namespace) -> std::result::Result<String, Rejection> {
+    let target = Target::new(client, &namespace.id, Options::default());
+    target.prepare(namespace).await.map_err(|error| match error {
+        Error::Transient(reason) => reply::plain(code::UNAVAILABLE, reason),
+        Error::Fatal(reason) => reply::failed_precondition(reason),
+    })
+}
+
+impl Stage {
+    const ALL: [Self; 3] = [Self::Closed, Self::Open, Self::Complete];
+
+    fn text(self, origin: &str) -> String {
+        match self {
+            Self::Closed => format!("closed runs of {origin}"),
+            Self::Open => format!("partial copy of {origin}"),
+            Self::Complete => format!("copy of {origin}"),
+        }
+    }
+}
+
+impl Target {
+    pub(super) fn new(client: Client, origin: &str, options: Options) -> Self {
+        Self {
+            client,
+            origin: origin.to_owned(),
+            call_interval: Duration::from_secs(1) / options.rate.max(1),
+            is_paced: AtomicBool::new(false),
+            next_call: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Returns the namespace's name in Temporal.
+    pub(super) fn name(&self) -> String {
+        self.client.namespace().to_owned()
+    }
+
+    pub(super) fn set_paced(&self, is_paced: bool) {
+        self.is_paced.store(is_paced, Ordering::Relaxed);
+    }
+
+    /// Calls a method of the workflow service.
+    pub(super) async fn workflow<R: Message + Default>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> std::result::Result<R, Status> {
+        self.call(WORKFLOW_SERVICE, method, request).await
+    }
+
+    /// Calls a method of the workflow service, and ignores the response.
+    pub(super) async fn send(&self, method: &str, request: &impl Message) -> Result<()> {
+        Ok(self.workflow::<()>(method, request).await?)
+    }
+
+    pub(super) async fn call<R: Message + Default>(
+        &self,
+        service: &str,
+        method: &str,
+        request: &impl Message,
+    ) -> std::result::Result<R, Status> {
+        let mut attempt = 1;
+        loop {
+            if self.is_paced.load(Ordering::Relaxed) {
+                sleep_until(self.reserve_call()).await;
+            }
+            match self.client.raw(service, method, request).await {
+                Err(status) if status.code() == Code::ResourceExhausted && attempt < THROTTLED_ATTEMPTS => {}
+                response => return temporal::decode(method, response?),
+            }
+            sleep(THROTTLED_PAUSE * attempt).await;
+            attempt += 1;
+        }
+    }
+
+    /// Returns the stage of the namespace, or `None` unless it has the id `id` and is a copy of the exported one.
+    pub(super) async fn stage(&self, id: &str) -> Result<Option<Stage>> {
+        Ok(self.describe().await?.filter(|info| info.id == id).and_then(|info| self.stage_of(&info)))
+    }
+
+    pub(super) async fn set_stage(&self, stage: Stage) -> Result<()> {
+        let update_info = Some(UpdateNamespaceInfo { data: self.data_of(stage), ..UpdateNamespaceInfo::default() });
+        let update = api::UpdateNamespaceRequest { namespace: self.name(), update_info, ..Default::default() };
+        self.send("UpdateNamespace", &update).await
+    }
+
+    /// Deletes the namespace with the id `id` if it is in the stage [`Stage::Open`]. Returns what remains.
+    pub(super) async fn delete_if_unfinished(&self, id: &str) -> Result<Option<Stage>> {
+        let stage = self.stage(id).await?;
+        if stage != Some(Stage::Open) {
+            return Ok(stage);
+        }
+        let request = DeleteNamespaceRequest { namespace_id: id.to_owned(), ..DeleteNamespaceRequest::default() };
+        self.call::<()>(OPERATOR_SERVICE, "DeleteNamespace", &request).await?;
+        Ok(None)
+    }
+
+    async fn prepare(&self, namespace: &Namespace) -> Result<String> {
+        let way_back = source::way_back(&self.client).await.map_err(|error| match error {
+            source::Error::Call(status) => Error::from(status),
+            source::Error::Stale | source::Error::Refused(_) => Error::Fatal(error.to_string()),
+        });
+        if let Some(reason) = way_back? {
+            return Err(Error::Fatal(format!("Temporal cannot import workflows: {reason}")));
+        }
+        let name = self.name();
+        let Some(info) = self.describe().await? else {
+            let request = api::RegisterNamespaceRequest {
+                namespace: name,
+                workflow_execution_retention_period: Some(settings::retention(namespace)),
+                data: self.data_of(Stage::Closed),
+                ..api::RegisterNamespaceRequest::default()
+            };
+            self.send("RegisterNamespace", &request).await?;
+            let missing = || Error::Transient("Temporal does not show the new namespace yet".into());
+            return Ok(self.describe().await?.ok_or_else(missing)?.id);
+        };
+        let is_earlier_copy = self.stage_of(&info) == Some(Stage::Closed);
+        let query = if is_earlier_copy { "ExecutionStatus = 'Running'" } else { "" };
+        let count = api::CountWorkflowExecutionsRequest { namespace: name.clone(), query: query.into() };
+        let runs: api::CountWorkflowExecutionsResponse = self.workflow("CountWorkflowExecutions", &count).await?;
+        let list = api::ListSchedulesRequest { namespace: name.clone(), ..Default::default() };
+        let schedules: api::ListSchedulesResponse = self.workflow("ListSchedules", &list).await?;
+        if runs.count > 0 || !schedules.schedules.is_empty() {
+            return Err(Error::Fatal(format!(
+                "namespace {name} in Temporal has workflows or schedules, and Temporal cannot replace a run. Delete it \
+                 with `temporal operator namespace delete --namespace {name}`, or pass --temporal-namespace"
+            )));
+        }
+        self.set_stage(Stage::Closed).await?;
+        Ok(info.id)
+    }
+
+    async fn describe(&self) -> Result<Option<NamespaceInfo>> {
+        let request = api::DescribeNamespaceRequest { namespace: self.name(), ..Default::default() };
+        let described = if_found(self.workflow::<api::DescribeNamespaceResponse>("DescribeNamespace", &request).await)?;
+        Ok(described.and_then(|described| described.namespace_info))
+    }
+
+    fn stage_of(&self, info: &NamespaceInfo) -> Option<Stage> {
+        Stage::ALL.into_iter().find(|stage| info.data.get(STAGE_KEY) == Some(&stage.text(&self.origin)))
+    }
+
+    fn data_of(&self, stage: Stage) -> BTreeMap<String, String> {
+        BTreeMap::from([(STAGE_KEY.to_owned(), stage.text(&self.origin))])
+    }
+
+    fn reserve_call(&self) -> Instant {
+        let mut next = self.next_call.lock();
+        let at = Instant::now().max(*next);
+        *next = at + self.call_interval;
+        at
+    }
+}
+
+/// Turns `NOT_FOUND` into `None`.
+pub(super) fn if_found<T>(response: std::result::Result<T, Status>) -> Result<Option<T>> {
+    match response {
+        Err(status) if status.code() == Code::NotFound => Ok(None),
+        response => Ok(Some(response?)),
+    }
+}

@@ -1,0 +1,73 @@
+//! Rewrites the references to a namespace in events, for a run that moves to a namespace with another name or id.
+//!
+//! Servers follow the ids to parents and children, and SDKs compare the names with their commands during a replay.
+
+use bristlecone_proto::temporal::api::common::v1::link::Variant;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
+
+/// The old and the new identity of a namespace.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Rename {
+    /// The old name.
+    pub from_name: String,
+    /// The old id, or empty if it is unknown.
+    pub from_id: String,
+    /// The new name.
+    pub to_name: String,
+    /// The new id.
+    pub to_id: String,
+}
+
+impl Rename {
+    /// Points the event's references to the old namespace at the new one. Those to other namespaces stay.
+    pub fn apply(&self, event: &mut HistoryEvent) {
+        for link in &mut event.links {
+            if let Some(Variant::WorkflowEvent(linked)) = &mut link.variant
+                && linked.namespace == self.from_name
+            {
+                linked.namespace.clone_from(&self.to_name);
+            }
+        }
+        let Some((name, id)) = event.attributes.as_mut().and_then(reference) else { return };
+        let has_ids = !id.is_empty() && !self.from_id.is_empty();
+        let is_old = if has_ids { *id == self.from_id } else { !name.is_empty() && *name == self.from_name };
+        if is_old {
+            id.clone_from(&self.to_id);
+            if !name.is_empty() {
+                name.clone_from(&self.to_name);
+            }
+        }
+    }
+}
+
+/// Returns the name and the id of the namespace that an event refers to.
+fn reference(attributes: &mut A) -> Option<(&mut String, &mut String)> {
+    macro_rules! of {
+        ($($variant:ident),*) => {
+            match attributes {
+                A::WorkflowExecutionStartedEventAttributes(it) => {
+                    Some((&mut it.parent_workflow_namespace, &mut it.parent_workflow_namespace_id))
+                }
+                $(A::$variant(it) => Some((&mut it.namespace, &mut it.namespace_id)),)*
+                _ => None,
+            }
+        };
+    }
+    of!(
+        RequestCancelExternalWorkflowExecutionInitiatedEventAttributes,
+        RequestCancelExternalWorkflowExecutionFailedEventAttributes,
+        ExternalWorkflowExecutionCancelRequestedEventAttributes,
+        SignalExternalWorkflowExecutionInitiatedEventAttributes,
+        SignalExternalWorkflowExecutionFailedEventAttributes,
+        ExternalWorkflowExecutionSignaledEventAttributes,
+        StartChildWorkflowExecutionInitiatedEventAttributes,
+        StartChildWorkflowExecutionFailedEventAttributes,
+        ChildWorkflowExecutionStartedEventAttributes,
+        ChildWorkflowExecutionCompletedEventAttributes,
+        ChildWorkflowExecutionFailedEventAttributes,
+        ChildWorkflowExecutionCanceledEventAttributes,
+        ChildWorkflowExecutionTimedOutEventAttributes,
+        ChildWorkflowExecutionTerminatedEventAttributes
+    )
+}

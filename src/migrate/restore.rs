@@ -1,0 +1,284 @@
+//! Puts runs and schedules back into a running cluster, through its admin service. It runs in the operator's command.
+//!
+//! # Contract
+//! Nothing that exists is changed, and a run appears whole or not at all, so an interrupted restore can be repeated. A
+//! run that cannot be restored is reported, and does not stop the others.
+//!
+//! A restored parent asks its children for their outcomes, and takes a missing child for failed. So closed runs are
+//! restored first, and then open ones, the youngest first.
+
+mod archive;
+mod backup;
+mod json;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use bristlecone_base::tls::client::ApiChannel;
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::admin::{
+    RestoreEntityRequest, RestoreEntityResponse, RestoreNamespaceRequest, RestoreNamespaceResponse,
+};
+use bristlecone_proto::entity::{Import, ImportRun, RunState, import};
+use bristlecone_proto::record::Namespace;
+use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_storage::runtime::Entropy;
+use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Response, Status};
+
+pub use self::backup::Selection;
+pub use self::json::JsonRun;
+use crate::rename::Rename;
+use crate::temporal::is_transient;
+
+/// A request gets no further batch at this size.
+const CHUNK_BYTES: usize = 512 << 10;
+const CONCURRENT_WORKFLOWS: usize = 16;
+/// How long a call is repeated while the cluster is unavailable or busy.
+const RETRY_TIME: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// What has become of a run or a schedule.
+#[derive(Debug)]
+pub enum Outcome {
+    /// It has been written.
+    Restored,
+    /// It was already there.
+    Existed,
+    /// It cannot be restored, for this reason.
+    Failed(String),
+}
+
+/// Is told of each run or schedule: a description, such as `workflow "a", run 0199…`, and its outcome.
+pub type Observer<'a> = &'a dyn Fn(&str, Outcome);
+
+/// The namespace that runs come from.
+#[derive(Debug, Clone, Copy)]
+pub struct Origin<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// Its id, or empty if that is unknown.
+    pub id: &'a str,
+    /// The settings to create the namespace with if it does not exist, and the id of their cluster.
+    pub settings: Option<(&'a Namespace, &'a str)>,
+}
+
+/// Restores into one namespace.
+pub struct Restorer<'a> {
+    admin: AdminServiceClient<ApiChannel>,
+    rename: Rename,
+    is_held: bool,
+    entropy: Arc<dyn Entropy>,
+    observer: Observer<'a>,
+}
+
+/// Why a run or a schedule has not been restored.
+enum Stop {
+    Existed,
+    /// The reason concerns only this one.
+    Failed(String),
+    Fatal(anyhow::Error),
+}
+
+/// Sends one run in chunks.
+struct Upload<'a> {
+    restorer: &'a Restorer<'a>,
+    workflow_id: &'a str,
+    import_id: u64,
+    chunk: ImportRun,
+    chunk_bytes: usize,
+    next_event_id: i64,
+    /// The events of earlier chunks that begin requests to other workflows which have no answer yet.
+    pending: Vec<HistoryEvent>,
+}
+
+impl<'a> Restorer<'a> {
+    /// Finds the namespace `name`. If it does not exist and `origin` has settings, creates it, held.
+    ///
+    /// # Errors
+    /// The call failed, or the namespace does not exist or accepts no restores.
+    pub async fn open(
+        admin: AdminServiceClient<ApiChannel>,
+        name: &str,
+        origin: Origin<'_>,
+        entropy: Arc<dyn Entropy>,
+        observer: Observer<'a>,
+    ) -> Result<Self, Status> {
+        let request = RestoreNamespaceRequest {
+            namespace: name.to_owned(),
+            settings: origin.settings.map(|(settings, _)| Namespace { migration: None, ..settings.clone() }),
+            source_cluster_id: origin.settings.map_or("", |(_, cluster_id)| cluster_id).to_owned(),
+            finish: false,
+        };
+        let RestoreNamespaceResponse { namespace_id: to_id, is_held } =
+            retry(async || admin.clone().restore_namespace(request.clone()).await).await?;
+        let rename = Rename { from_name: origin.name.into(), from_id: origin.id.into(), to_name: name.into(), to_id };
+        Ok(Self { admin, rename, is_held, entropy, observer })
+    }
+
+    /// Returns whether the namespace was created for a restore, and waits for [`Restorer::finish`].
+    pub fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    /// Ends the hold of the namespace, so that its workflows continue.
+    ///
+    /// # Errors
+    /// The call failed.
+    pub async fn finish(&self) -> Result<(), Status> {
+        let namespace = self.rename.to_name.clone();
+        let request = RestoreNamespaceRequest { namespace, finish: true, ..RestoreNamespaceRequest::default() };
+        retry(async || self.admin.clone().restore_namespace(request.clone()).await).await.map(drop)
+    }
+
+    /// Restores runs, given by workflow id and run id, several at a time. Those of one workflow id keep their order.
+    async fn restore_runs<T>(
+        &self,
+        runs: impl IntoIterator<Item = (String, String, T)>,
+        read: impl AsyncFn(&mut Upload<'_>, T) -> Result<RunState, Stop>,
+    ) -> anyhow::Result<()> {
+        let mut by_workflow: BTreeMap<String, Vec<(String, T)>> = BTreeMap::new();
+        for (workflow_id, run_id, source) in runs {
+            by_workflow.entry(workflow_id).or_default().push((run_id, source));
+        }
+        let restore = async |(workflow_id, runs): (String, Vec<(String, T)>)| {
+            for (run_id, source) in runs {
+                let subject = format!("workflow {workflow_id:?}, run {run_id}");
+                let mut upload = self.upload(&workflow_id, run_id);
+                let result = match read(&mut upload, source).await {
+                    Ok(state) => upload.finish(state).await,
+                    Err(stop) => Err(stop),
+                };
+                if matches!(result, Err(Stop::Failed(_))) {
+                    upload.discard().await;
+                }
+                self.observe(&subject, result)?;
+            }
+            anyhow::Ok(())
+        };
+        let restores = stream::iter(by_workflow).map(|runs| restore(runs));
+        restores.buffer_unordered(CONCURRENT_WORKFLOWS).try_collect().await
+    }
+
+    fn upload<'u>(&'u self, workflow_id: &'u str, run_id: String) -> Upload<'u> {
+        Upload {
+            restorer: self,
+            workflow_id,
+            import_id: self.new_import_id(),
+            chunk: ImportRun { run_id, ..ImportRun::default() },
+            chunk_bytes: 0,
+            next_event_id: 1,
+            pending: Vec::new(),
+        }
+    }
+
+    fn new_import_id(&self) -> u64 {
+        self.entropy.next() as u64 | 1
+    }
+
+    fn observe(&self, subject: &str, result: Result<(), Stop>) -> anyhow::Result<()> {
+        let outcome = match result {
+            Ok(()) => Outcome::Restored,
+            Err(Stop::Existed) => Outcome::Existed,
+            Err(Stop::Failed(reason)) => Outcome::Failed(reason),
+            Err(Stop::Fatal(error)) => return Err(error.context(format!("cannot restore {subject}"))),
+        };
+        (self.observer)(subject, outcome);
+        Ok(())
+    }
+
+    async fn send(&self, encoded_id: String, id: u64, kind: import::Kind) -> Result<RestoreEntityResponse, Stop> {
+        let request = RestoreEntityRequest {
+            namespace: self.rename.to_name.clone(),
+            namespace_id: self.rename.to_id.clone(),
+            encoded_id,
+            import: Some(Import { id, kind: Some(kind), ..Import::default() }),
+        };
+        match retry(async || self.admin.clone().restore_entity(request.clone()).await).await {
+            Ok(response) if response.existed => Err(Stop::Existed),
+            Ok(response) => Ok(response),
+            Err(status) => Err(match status.code() {
+                Code::InvalidArgument | Code::AlreadyExists | Code::FailedPrecondition => {
+                    Stop::Failed(status.message().to_owned())
+                }
+                _ => Stop::Fatal(anyhow!("{}; run the command again to continue", status.message())),
+            }),
+        }
+    }
+}
+
+impl Upload<'_> {
+    /// Adds the next batch of events.
+    async fn push(&mut self, mut batch: History) -> Result<(), Stop> {
+        let bytes = batch.encoded_len();
+        if self.chunk_bytes > 0 && self.chunk_bytes + bytes > CHUNK_BYTES {
+            let batches = std::mem::take(&mut self.chunk.batches);
+            self.pending.extend(batches.iter().flat_map(|batch| &batch.events).cloned());
+            let ids =
+                self.send(ImportRun { run_id: self.chunk.run_id.clone(), batches, ..ImportRun::default() }).await?;
+            self.pending.retain(|event| ids.binary_search(&event.event_id).is_ok());
+            self.chunk_bytes = 0;
+        }
+        batch.events.iter_mut().for_each(|event| self.restorer.rename.apply(event));
+        self.next_event_id += batch.events.len() as i64;
+        self.chunk_bytes += bytes;
+        self.chunk.batches.push(batch);
+        Ok(())
+    }
+
+    /// Like [`Upload::push`], for an encoded batch.
+    async fn push_encoded(&mut self, batch: bytes::Bytes) -> Result<(), Stop> {
+        self.push(History::decode(batch).map_err(|error| Stop::Failed(format!("its history is corrupt: {error}")))?)
+            .await
+    }
+
+    /// Returns the state of a run of which only the history is known.
+    fn state_of_history(&self) -> RunState {
+        RunState { next_event_id: self.next_event_id, is_current: true, ..RunState::default() }
+    }
+
+    async fn finish(&mut self, mut state: RunState) -> Result<(), Stop> {
+        state.buffered_events.iter_mut().for_each(|event| self.restorer.rename.apply(event));
+        let last = ImportRun {
+            run_id: self.chunk.run_id.clone(),
+            batches: std::mem::take(&mut self.chunk.batches),
+            state: Some(state),
+            pending_events: std::mem::take(&mut self.pending),
+        };
+        self.send(last).await.map(drop)
+    }
+
+    /// Deletes what has been staged. If this fails, the cluster does so after a while.
+    async fn discard(&self) {
+        let discard = import::Kind::Discard(self.chunk.run_id.clone());
+        drop(self.restorer.send(EntityKind::Workflow.encode(self.workflow_id), self.import_id, discard).await);
+    }
+
+    async fn send(&self, chunk: ImportRun) -> Result<Vec<i64>, Stop> {
+        let (encoded_id, kind) = (EntityKind::Workflow.encode(self.workflow_id), import::Kind::Run(Box::new(chunk)));
+        Ok(self.restorer.send(encoded_id, self.import_id, kind).await?.pending_event_ids)
+    }
+}
+
+impl std::fmt::Debug for Restorer<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Restorer").field("rename", &self.rename).finish_non_exhaustive()
+    }
+}
+
+async fn retry<T>(call: impl AsyncFn() -> Result<Response<T>, Status>) -> Result<T, Status> {
+    // The client reports a broken connection under various codes, but always with a source.
+    let may_pass = |status: &Status| is_transient(status) || std::error::Error::source(status).is_some();
+    let until = Instant::now() + RETRY_TIME;
+    loop {
+        match call().await {
+            Err(status) if may_pass(&status) && Instant::now() < until => sleep(RETRY_PAUSE).await,
+            outcome => return outcome.map(Response::into_inner),
+        }
+    }
+}

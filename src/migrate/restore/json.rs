@@ -1,0 +1,80 @@
+//! Restores a run from the JSON that the Temporal CLI, the web UI, the SDKs and `bristlecone archive export` write.
+
+use anyhow::{Context, bail, ensure};
+use bristlecone_base::proto_json;
+use bristlecone_engine::routing::into_batches;
+use bristlecone_proto::entity::RunState;
+use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use prost::Name;
+use prost_reflect::DynamicMessage;
+
+use super::{Restorer, Stop, Upload};
+
+/// A history, and the ids that it implies.
+#[derive(Debug)]
+pub struct JsonRun {
+    /// Empty if the history does not say.
+    pub workflow_id: String,
+    /// Empty if the history does not say.
+    pub run_id: String,
+    events: Vec<HistoryEvent>,
+}
+
+impl JsonRun {
+    /// Parses a history.
+    ///
+    /// # Errors
+    /// The text is not a history, has an unknown field or event type, or does not begin with a run's start.
+    pub fn parse(json: &[u8]) -> anyhow::Result<Self> {
+        let descriptor = proto_json::pool().get_message_by_name(&History::full_name()).context("no descriptor")?;
+        let mut parser = serde_json::Deserializer::from_slice(json);
+        let parsed = DynamicMessage::deserialize(descriptor, &mut parser).and_then(|it| parser.end().map(|()| it));
+        let events = parsed.context("it is not a history in JSON")?.transcode_to::<History>()?.events;
+        let first = events.first().and_then(|event| event.attributes.as_ref());
+        let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = first else {
+            bail!("it does not begin with the start of a run");
+        };
+        // A reset copies the first event of its base run.
+        let reset_id = events.iter().rev().find_map(|event| match &event.attributes {
+            Some(Attributes::WorkflowTaskFailedEventAttributes(failed))
+                if failed.cause() == WorkflowTaskFailedCause::ResetWorkflow =>
+            {
+                Some(failed.new_run_id.clone())
+            }
+            _ => None,
+        });
+        let run_id = reset_id.unwrap_or_else(|| started.original_execution_run_id.clone());
+        Ok(Self { workflow_id: started.workflow_id.clone(), run_id, events })
+    }
+
+    /// Returns when the run started, in Unix nanoseconds.
+    pub fn start_time(&self) -> i64 {
+        self.events.first().and_then(|event| event.event_time.as_ref()).map_or(0, bristlecone_machine::time::nanos)
+    }
+}
+
+impl Restorer<'_> {
+    /// Restores a run of which only the history is known.
+    ///
+    /// # Errors
+    /// An id is missing, or the cluster failed.
+    pub async fn restore_json(&self, run: JsonRun) -> anyhow::Result<()> {
+        let JsonRun { workflow_id, run_id, mut events } = run;
+        ensure!(!workflow_id.is_empty(), "the history does not name its workflow; pass --workflow-id");
+        ensure!(!run_id.is_empty(), "the history does not name its run; pass --run-id");
+        if let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
+            events.first_mut().and_then(|event| event.attributes.as_mut())
+        {
+            started.workflow_id.clone_from(&workflow_id);
+        }
+        let read = async |upload: &mut Upload<'_>, events: Vec<HistoryEvent>| -> Result<RunState, Stop> {
+            for batch in into_batches(events) {
+                upload.push(batch).await?;
+            }
+            Ok(upload.state_of_history())
+        };
+        self.restore_runs([(workflow_id, run_id, events)], read).await
+    }
+}
