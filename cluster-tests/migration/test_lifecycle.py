@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import time
 from datetime import timedelta
 
 import pytest
@@ -50,6 +51,28 @@ def worker(client):
 
 async def begin(client, workflow_id, count=2):
     return await client.start_workflow(Collect.run, count, id=workflow_id, task_queue=QUEUE)
+
+
+def every_second(name, state):
+    return Schedule(
+        action=ScheduleActionStartWorkflow(Collect.run, 0, id=name, task_queue=QUEUE),
+        spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=timedelta(seconds=1))]),
+        policy=SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL),
+        state=state,
+    )
+
+
+async def ran_every_second_once(client, name):
+    """Waits until a schedule has run past now, and has left out no time since its first."""
+    now = time.time()
+
+    async def has_caught_up():
+        runs = client.list_workflows(f"TemporalScheduledById = '{name}'")
+        times = sorted([run.search_attributes["TemporalScheduledStartTime"][0].timestamp() async for run in runs])
+        assert times and times[-1] > now and times == [times[0] + step for step in range(len(times))], times
+        return True
+
+    await until(has_caught_up, "every scheduled time")
 
 
 class Migration:
@@ -160,22 +183,19 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
     source = await temporal.connect(namespace)
     await begin(source, "open")
     for name, state in [("running", ScheduleState(note="mine")), ("paused", ScheduleState(note="off", paused=True))]:
-        schedule = Schedule(
-            action=ScheduleActionStartWorkflow(Collect.run, 0, id=name, task_queue=QUEUE),
-            spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=timedelta(seconds=1))]),
-            policy=SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL),
-            state=state,
-        )
-        await source.create_schedule(name, schedule)
+        await source.create_schedule(name, every_second(name, state))
     await migrate.start()
     await migrate.until(lambda status: status["schedules_copied"] == 2, "the schedules")
 
-    assert "--max-pause" in await migrate("cutover", "--max-pause=1ms", "--quiet-for=0s", succeeds=False)
+    # A worker's polls keep the schedule paused for some of its times.
+    client = await cluster.connect(namespace)
+    async with Worker(client, task_queue="idle", workflows=[Collect], workflow_runner=UnsandboxedWorkflowRunner()):
+        assert "--max-pause" in await migrate("cutover", "--max-pause=1ms", "--quiet-for=0s", succeeds=False)
+    await ran_every_second_once(source, "running")
     states = [(await source.get_schedule_handle(name).describe()).schedule.state for name in ["running", "paused"]]
     assert [(state.paused, state.note) for state in states] == [(False, "mine"), (True, "off")]
 
     assert (await migrate("abort"))["phase"] == "forwarding"
-    client = await cluster.connect(namespace)
     await client.get_workflow_handle("open").signal("add", "still forwarded")
     assert len((await source.get_workflow_handle("open").fetch_history()).events) == 3
     assert (await migrate.start("--wait"))["runs_copied"] > 0
@@ -185,6 +205,26 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
         await client.get_workflow_handle("open").signal("add", "refused")
     assert error.value.status == RPCStatusCode.NOT_FOUND
     await source.get_schedule_handle("running").pause()
+
+
+async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster, temporal, namespace, migrate):
+    source = await temporal.connect(namespace)
+    await source.create_schedule("wordy", every_second("wordy", ScheduleState(note="n" * 990)))
+    await migrate.start("--rate=50")
+    await migrate.until(lambda status: "schedule wordy" in [it["subject"] for it in status["findings"]], "the finding")
+    assert "Shorten them" in await migrate("cutover", *PATIENT, succeeds=False)
+    assert "schedule wordy" in cluster.cli("cluster", "status")
+    await until(lambda: f'migration_blocked{{namespace="{namespace}"}} 1' in metrics(cluster), "the gauge")
+
+    await migrate.start("--rate=500")
+    client = await cluster.connect(namespace)
+    await client.get_schedule_handle("wordy").unpause(note="short")
+    assert (await migrate("cutover", *PATIENT, "--watch=0s"))["findings"] == []
+    await ran_every_second_once(client, "wordy")
+    state = (await client.get_schedule_handle("wordy").describe()).schedule.state
+    assert (state.paused, state.note) == (False, "short")
+    assert (await source.get_schedule_handle("wordy").describe()).schedule.state.paused
+    await client.get_schedule_handle("wordy").pause()
 
 
 async def test_a_cutover_outlives_the_node_that_began_it(cluster, temporal, namespace, migrate):

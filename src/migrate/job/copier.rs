@@ -112,7 +112,7 @@ impl Session<'_> {
         self.note(Activity::Copy, pass.failure.as_ref());
         if pass.failure.is_some() {
             // A run may use a search attribute that is newer than the settings.
-            self.refresh().await?;
+            Box::pin(self.refresh()).await?;
         }
         Ok(pass)
     }
@@ -149,9 +149,9 @@ impl Session<'_> {
         match entity.kind() {
             EntityKind::Workflow => {
                 let workflow = Workflow { session: self, source: self.source().await?, entity, mark, run_ids: named };
-                workflow.copy().await
+                Box::pin(workflow.copy()).await
             }
-            EntityKind::Schedule => self.copy_schedule(entity, mark).await,
+            EntityKind::Schedule => Box::pin(self.copy_schedule(entity, mark)).await,
             EntityKind::Activity | EntityKind::NexusOperation => {
                 Err(Error::Refused { subject: subject(entity), message: "a standalone execution cannot move".into() })
             }
@@ -237,7 +237,7 @@ impl Workflow<'_> {
         let is_recorded = self.mark != 0 || copied.unsettled.is_none();
         if is_recorded && (!known.exists || !is_same || becomes_current) {
             copied.history_bytes = u64::try_from(run.history_bytes).unwrap_or(0);
-            match self.import(&run, known.next_event_id).await? {
+            match Box::pin(self.import(&run, known.next_event_id)).await? {
                 Ok(progress) => is_waiting = progress.is_unsettled,
                 Err(rejection) => return Copied::rejected(self.entity, rejection),
             }

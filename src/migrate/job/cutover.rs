@@ -48,13 +48,13 @@ impl Session<'_> {
         let Compared { request, began } = compared;
         let quiet_since = began.saturating_sub(duration_nanos(request.quiet.as_ref()));
         self.pass(true).await?;
-        self.judge_all_suspects().await;
+        let judged = self.judge_all_suspects().await;
         self.report().await?;
         let migration = self.migration();
         if migration.cutover.as_ref().is_none_or(|it| it.number != request.number || it.finished.is_some()) {
             return Ok(None);
         }
-        if let Err(error) = self.check_findings(quiet_since) {
+        if let Err(error) = judged.and_then(|()| self.check_findings(quiet_since)) {
             return self
                 .change(migration.attempt, Kind::RefuseCutover(shortened(&error.to_string())))
                 .await

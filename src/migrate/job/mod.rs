@@ -3,6 +3,8 @@
 //! # Contract
 //! The job runs on the metadata leader, and is idle in a held cluster and in a clone. All of its progress is in the
 //! migration's record, the copies and their marks, so any of its futures may be dropped at any time.
+//!
+//! The larger steps are boxed. Otherwise each level of nesting has them in its stack frame, and the stack overflows.
 
 mod copier;
 mod cutover;

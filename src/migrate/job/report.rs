@@ -141,7 +141,7 @@ impl Session<'_> {
     /// Repeats a step of a sweep until it succeeds, so that a long sweep never has to start over.
     pub async fn patiently<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> T {
         loop {
-            let outcome = attempt().await;
+            let outcome = Box::pin(attempt()).await;
             self.note(Activity::Sweep, outcome.as_ref().err());
             if let Ok(value) = outcome {
                 return value;

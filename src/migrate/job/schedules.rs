@@ -12,7 +12,7 @@ use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::Done;
 use bristlecone_proto::node::migration_change::Kind;
-use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, SchedulePatch};
+use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, SchedulePatch, ScheduleState};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeScheduleResponse, PatchScheduleRequest, PatchScheduleResponse,
 };
@@ -31,6 +31,10 @@ use crate::source::{Relative, Source};
 const PAUSED: &str = "Paused for a move to Bristlecone (";
 /// Follows the time if actions were waiting for a running one.
 const BUFFERED: &str = ", buffered";
+/// The same between the two steps that resume it, with a second time: when the first step was taken.
+const RESUMING: &str = "Resuming after a move to Bristlecone (";
+/// How many of its latest actions a schedule shows.
+const RECENT_ACTIONS: usize = 10;
 /// Temporal cannot resume a schedule without notes.
 const RESUMED: &str = "Resumed after an attempt to move to Bristlecone";
 /// The longest former notes. Temporal allows 1,000 bytes in all.
@@ -95,29 +99,31 @@ impl Session<'_> {
         self.change(attempt, Kind::ResumedSchedules(Done {})).await
     }
 
+    /// Resumes a schedule, and then backfills the times that it has missed. Only the resumed schedule shows where they
+    /// end, so its notes record the first step until the second.
     async fn resume_schedule(&self, entity: EntityId) -> Result<()> {
         let (source, id) = (self.source().await?, entity.business_id());
         let Some(mut description) = source.read_schedule(id).await? else { return Ok(()) };
-        let Some(processed) = undo_pause(&mut description) else { return Ok(()) };
-        let state = description.schedule.as_ref().and_then(|schedule| schedule.state.clone()).unwrap_or_default();
-        let (first, now) = (processed.max(last_action(&description)) + NANOS_PER_MS, self.ctx.clock.wall());
-        let missed = BackfillRequest {
-            start_time: Some(timestamp(first)),
-            end_time: Some(timestamp(now)),
-            ..BackfillRequest::default()
-        };
-        let patch = SchedulePatch {
-            unpause: if state.notes.is_empty() { RESUMED.to_owned() } else { state.notes },
-            // A backfill would not count towards a limit on the actions.
-            backfill_request: Vec::from_iter((first <= now && !state.limited_actions).then_some(missed)),
-            ..SchedulePatch::default()
-        };
-        self.patch(&source, id, patch).await
+        if let Some(processed) = undo_pause(&mut description) {
+            let processed_ms = processed.max(last_action(&description)) / NANOS_PER_MS;
+            let now_ms = self.ctx.clock.wall() / NANOS_PER_MS;
+            let unpause = format!("{RESUMING}{processed_ms} {now_ms}): {}", state_of(&description).notes);
+            self.patch(&source, id, SchedulePatch { unpause, ..SchedulePatch::default() }).await?;
+            description = source.read_schedule(id).await?.unwrap_or_default();
+            if undo_pause(&mut description).is_some() {
+                return Err(Error::Failed(format!("Temporal has not resumed schedule {id} yet")));
+            }
+        }
+        match backfill(&description) {
+            Some(patch) => self.patch(&source, id, patch).await,
+            None => Ok(()),
+        }
     }
 
     async fn patch(&self, source: &Source, schedule_id: &str, patch: SchedulePatch) -> Result<()> {
         // Temporal ignores a repetition, such as that of a deposed leader, which would backfill twice.
-        let step = format!("{} {} {} {}", self.started(), self.migration().attempt, patch.pause, schedule_id);
+        let notes = format!("{}{}", patch.pause, patch.unpause);
+        let step = format!("{} {} {schedule_id} {notes}", self.started(), self.migration().attempt);
         let request = PatchScheduleRequest {
             namespace: self.name.clone(),
             schedule_id: schedule_id.to_owned(),
@@ -148,7 +154,7 @@ impl Session<'_> {
 /// Returns the notes with which to pause a schedule, and the size of the former ones. Returns `None` if it takes no
 /// further action anyway: Temporal would delete such a schedule when it is resumed.
 fn pause_notes(description: &DescribeScheduleResponse, now: UnixNanos) -> Option<(String, usize)> {
-    let state = description.schedule.as_ref()?.state.clone().unwrap_or_default();
+    let state = state_of(description);
     let info = description.info.as_ref().filter(|_| !state.paused)?;
     // The next time is by Temporal's clock, so a clock here that is ahead skips none.
     let processed_ms = now.min(nanos(info.future_action_times.first()?) - NANOS_PER_MS) / NANOS_PER_MS;
@@ -168,6 +174,31 @@ fn undo_pause(description: &mut DescribeScheduleResponse) -> Option<UnixNanos> {
     let has_dropped = had_buffer && description.info.as_ref().is_some_and(|info| info.buffer_size == 0);
     let last = last_action(description);
     Some(if has_dropped && last > 0 { last } else { processed })
+}
+
+/// If a schedule has just been resumed, returns the patch that backfills what it missed and restores its notes.
+fn backfill(description: &DescribeScheduleResponse) -> Option<SchedulePatch> {
+    let (state, info) = (state_of(description), description.info.clone().unwrap_or_default());
+    let (record, former) = state.notes.strip_prefix(RESUMING).filter(|_| !state.paused)?.split_once("):")?;
+    let mut times = record.split(' ').map(|ms| ms.parse::<i64>().ok()?.checked_mul(NANOS_PER_MS));
+    let (first, resumed) = (times.next()??.checked_add(NANOS_PER_MS)?, times.next()??);
+    let recent = info.recent_actions.iter().filter_map(|action| action.schedule_time.as_ref().map(nanos));
+    let since: Vec<UnixNanos> = recent.filter(|time| *time >= first).collect();
+    let next = since.iter().copied().chain(info.future_action_times.first().map(nanos)).min();
+    let last = next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS);
+    let (start_time, end_time) = (Some(timestamp(first)), Some(timestamp(last)));
+    let missed = BackfillRequest { start_time, end_time, ..BackfillRequest::default() };
+    let former = former.strip_prefix(' ').unwrap_or(former);
+    Some(SchedulePatch {
+        unpause: if former.is_empty() { RESUMED } else { former }.to_owned(),
+        // A backfill would not count towards a limit on the actions.
+        backfill_request: Vec::from_iter((first <= last && !state.limited_actions).then_some(missed)),
+        ..SchedulePatch::default()
+    })
+}
+
+fn state_of(description: &DescribeScheduleResponse) -> ScheduleState {
+    description.schedule.as_ref().and_then(|schedule| schedule.state.clone()).unwrap_or_default()
 }
 
 /// Returns the scheduled time of the latest action, or 0.

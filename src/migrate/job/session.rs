@@ -76,7 +76,7 @@ impl<'a> Session<'a> {
         // Why this leader gives up the cutover that it has begun.
         let mut failure = None;
         loop {
-            let outcome = self.step(&mut failure).await;
+            let outcome = Box::pin(self.step(&mut failure)).await;
             self.note(Activity::Step, outcome.as_ref().err());
             if outcome.is_err() {
                 sleep(RETRY_PAUSE).await;
@@ -96,13 +96,13 @@ impl<'a> Session<'a> {
             Phase::Copying => {
                 let compared = tokio::select! {
                     biased;
-                    never = self.keep_copying() => match never {},
-                    compared = self.sweep_until_cutover() => compared,
+                    never = Box::pin(self.keep_copying()) => match never {},
+                    compared = Box::pin(self.sweep_until_cutover()) => compared,
                 };
-                *failure = self.cut_over(compared).await?;
+                *failure = Box::pin(self.cut_over(compared)).await?;
                 Ok(())
             }
-            Phase::Watching => self.watch(&migration).await,
+            Phase::Watching => Box::pin(self.watch(&migration)).await,
             _ => std::future::pending().await,
         }
     }
@@ -115,7 +115,7 @@ impl<'a> Session<'a> {
 
     /// Commits a change of the record.
     pub async fn change(&self, attempt: u64, kind: Kind) -> Result<()> {
-        self.ctx.meta.change_migration(&self.id, attempt, kind, call_deadline()).await?;
+        Box::pin(self.ctx.meta.change_migration(&self.id, attempt, kind, call_deadline())).await?;
         Ok(())
     }
 
@@ -139,7 +139,7 @@ impl<'a> Session<'a> {
         let known = self.source.lock().clone();
         match known {
             Some(source) => Ok(source),
-            None => self.refresh().await,
+            None => Box::pin(self.refresh()).await,
         }
     }
 
@@ -168,7 +168,7 @@ impl<'a> Session<'a> {
     pub async fn copy_metadata(&self) -> Result<()> {
         let (source, view) = (self.source().await?, self.ctx.meta.view());
         for change in source.metadata_changes(&view).await? {
-            self.ctx.meta.call(change, call_deadline()).await?;
+            Box::pin(self.ctx.meta.call(change, call_deadline())).await?;
         }
         Ok(())
     }

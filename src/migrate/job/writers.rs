@@ -25,7 +25,7 @@ use super::copier::CONCURRENCY;
 use super::report::{Activity, LIST_MAX, found, shortened, time_of};
 use super::session::{LAG_NANOS_MAX, Session};
 use super::sweep::{PAUSE_FACTOR, PAUSE_MIN};
-use super::{RETRY_PAUSE, Result};
+use super::{Error, RETRY_PAUSE, Result};
 use crate::source::{self, Listed, Listing};
 
 /// The most writes that wait to be checked. A direct writer among more will be seen again.
@@ -116,10 +116,15 @@ impl Session<'_> {
     }
 
     /// Like [`Self::confirm_writers`], but waits for a node that is slow or has just failed.
-    pub async fn judge_all_suspects(&self) {
+    pub async fn judge_all_suspects(&self) -> Result<()> {
+        let deadline = Instant::now() + 3 * SILENCE_MAX;
         while !self.confirm_writers().await {
+            if Instant::now() > deadline {
+                return Err(Error::Failed("a running node does not say which calls it has forwarded".into()));
+            }
             sleep(RETRY_PAUSE).await;
         }
+        Ok(())
     }
 
     /// Asks all members about their forwarded calls. One that is silent or late has no reply.
@@ -160,7 +165,7 @@ impl Session<'_> {
             sleep_until(end.min(Instant::now() + (began.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN))).await;
         }
         self.note(Activity::Sweep, None);
-        self.judge_all_suspects().await;
+        self.judge_all_suspects().await?;
         self.report().await?;
         self.advance(migration.attempt, Phase::Watching, Phase::Completed, String::new()).await
     }
