@@ -22,7 +22,7 @@ async def test_the_commands_move_a_running_workflow(temporal, cluster, namespace
     started = await old.start_workflow("Order", id="order-1", task_queue="orders")
     await until(lambda: "order-1" in temporal.temporal("workflow", "list", "-n", namespace), "the listing")
     (tmp_path / "bristlecone").symlink_to(PROGRAM)
-    (tmp_path / "dynamic-config.yaml").write_text("history.cacheMaxSize: [{value: 512}]\n")
+    (tmp_path / "dynamic-config.yaml").write_text("history.persistenceMaxQPS: [{value: 512}]\n")
     variables = [f"OLD={temporal.address}", f"NAMESPACE={namespace}", f"PATH={tmp_path}:{os.environ['PATH']}"]
 
     blocks = re.findall("```sh\n(.*?)```", GUIDE, re.DOTALL)
@@ -30,7 +30,7 @@ async def test_the_commands_move_a_running_workflow(temporal, cluster, namespace
 
     plan, settings, _, listing, _ = output
     assert "Nothing prevents a cutover" in plan
-    assert "history.cacheMaxSize" in settings
+    assert "history.persistenceMaxQPS" in settings
     assert "order-1" in listing
     moved = (await cluster.connect(namespace)).get_workflow_handle("order-1", run_id=started.result_run_id)
     await moved.signal("paid")

@@ -21,6 +21,7 @@ from proxy import proxy
 from servers import until
 
 HOUR = {"seconds": 3600}
+FAILURE = {"message": "declined", "application_failure_info": {}}
 
 
 def payloads(value):
@@ -274,6 +275,8 @@ async def test_a_plan_names_what_only_temporal_can_continue(temporal, namespace)
     await calls.StartActivityExecution(activity_id="mail", request_id="mail", **fields)
     schedule = await calls.schedule("yearly", timedelta(days=365), ScheduleOverlapPolicy.BUFFER_ALL)
     await schedule.trigger()
+    # Temporal merges two triggers that arrive together.
+    await calls.poll("yearly")
     await schedule.trigger()
     expected = {
         "hidden-workflow": "workflow hidden",
@@ -301,7 +304,7 @@ async def test_the_state_that_histories_lack_moves(temporal, cluster, flags):
     await old.complete("order", activity("running"), activity("waiting", timedelta(hours=1)), activity("paused"))
     for queue in "running", "waiting":
         task = await old.PollActivityTaskQueue(task_queue={"name": queue}, identity="first")
-        await old.RespondActivityTaskFailed(task_token=task.task_token, failure={"message": "declined"})
+        await old.RespondActivityTaskFailed(task_token=task.task_token, failure=FAILURE)
     running = await old.PollActivityTaskQueue(task_queue={"name": "running"}, identity="second")
     await old.RecordActivityTaskHeartbeat(task_token=running.task_token, details=payloads(7))
     await old.PauseActivity(execution={"workflow_id": "order"}, id="paused", identity="ann", reason="audit")
@@ -342,7 +345,8 @@ async def test_the_state_that_histories_lack_moves(temporal, cluster, flags):
     assert queue.config.queue_rate_limit.rate_limit.requests_per_second == 5
 
     # The buffered actions follow each other without a gap, and each gets the result of the one before.
-    await new.complete("report", {"command_type": 5, "fail_workflow_execution_command_attributes": {"failure": {}}})
+    fail = {"command_type": 5, "fail_workflow_execution_command_attributes": {"failure": FAILURE}}
+    await new.complete("report", fail)
     third = (await new.poll("report")).history.events[0].workflow_execution_started_event_attributes
     assert json.loads(third.last_completion_result.payloads[0].data) == "first"
     actions = (await new.DescribeSchedule(schedule_id="report")).info.recent_actions

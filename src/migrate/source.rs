@@ -27,7 +27,6 @@ use std::sync::Arc;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::record::{self, SourceFinding};
-use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CountWorkflowExecutionsRequest, CountWorkflowExecutionsResponse, GetSystemInfoRequest, GetSystemInfoResponse,
@@ -111,25 +110,19 @@ pub struct Page<T> {
     pub next: Bytes,
 }
 
-/// A run in a listing. The sizes and the transitions are known only once it has closed.
+/// A run in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
     /// The workflow id.
     pub workflow_id: String,
     /// The run id.
     pub run_id: String,
-    /// The status when it was listed.
-    pub status: WorkflowExecutionStatus,
-    /// When it started.
-    pub start_time: Option<Timestamp>,
     /// When it closed.
     pub close_time: Option<Timestamp>,
-    /// The number of events.
+    /// The number of events, once the run has closed.
     pub history_length: i64,
-    /// The size of the history.
+    /// The size of the history, once the run has closed.
     pub history_bytes: i64,
-    /// The number of state transitions.
-    pub transitions: i64,
 }
 
 impl Source {
@@ -174,11 +167,6 @@ impl Source {
         &self.settings.record
     }
 
-    /// Returns whether runs are read through the admin service.
-    pub fn has_admin(&self) -> bool {
-        self.has_admin
-    }
-
     /// Returns Temporal's version, such as `1.31.0`.
     pub fn version(&self) -> &str {
         &self.version
@@ -191,7 +179,6 @@ impl Source {
     pub async fn list_runs(&self, listing: Listing, token: Bytes) -> Result<Page<Listed>> {
         let page = self.list(listing.query(), token).await?;
         let listed = |info: WorkflowExecutionInfo| {
-            let status = info.status();
             if info.close_time.is_none() {
                 self.note_task_queue(&info.task_queue);
             }
@@ -199,12 +186,9 @@ impl Source {
             Listed {
                 workflow_id: execution.workflow_id,
                 run_id: execution.run_id,
-                status,
-                start_time: info.start_time,
                 close_time: info.close_time,
                 history_length: info.history_length,
                 history_bytes: info.history_size_bytes,
-                transitions: info.state_transition_count,
             }
         };
         Ok(Page { items: page.items.into_iter().map(listed).collect(), next: page.next })

@@ -28,7 +28,7 @@ pub const OPERATOR_SERVICE: &str = "/temporal.api.operatorservice.v1.OperatorSer
 pub const ADMIN_SERVICE: &str = "/temporal.server.api.adminservice.v1.AdminService/";
 /// The limit on a response. It is that of Temporal's own clients.
 pub const RESPONSE_BYTES_MAX: usize = 128 << 20;
-/// The timeout of a [`Client`]'s calls, unless it is changed.
+/// The timeout of a [`Client`]'s calls.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates connections. It is part of a node's environment.
@@ -64,19 +64,12 @@ pub struct Call {
 pub struct Client {
     connection: Arc<dyn Temporal>,
     namespace: String,
-    timeout: Duration,
 }
 
 impl Client {
     /// Creates a client for the namespace with this name at Temporal.
     pub fn new(connection: Arc<dyn Temporal>, namespace: &str) -> Self {
-        Self { connection, namespace: namespace.to_owned(), timeout: TIMEOUT }
-    }
-
-    /// Returns a client whose calls have another timeout than 20 s.
-    #[must_use]
-    pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { timeout, ..self.clone() }
+        Self { connection, namespace: namespace.to_owned() }
     }
 
     /// Returns the name of the namespace at Temporal.
@@ -119,7 +112,7 @@ impl Client {
             metadata.insert("temporal-namespace", namespace);
         }
         let (path, request) = (format!("{service}{method}"), request.encode_to_vec().into());
-        self.connection.call(Call { path, metadata, request, timeout: self.timeout }).await
+        self.connection.call(Call { path, metadata, request, timeout: TIMEOUT }).await
     }
 }
 

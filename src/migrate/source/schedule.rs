@@ -44,7 +44,7 @@ impl Source {
     }
 
     /// Completes a description with the schedule's buffered actions and its last result. Temporal must have handled
-    /// the times up to `processed`. It takes up to three calls.
+    /// the times up to `processed`. It takes up to four calls.
     ///
     /// # Errors
     /// A call failed, or the buffered actions do not follow from the spec.
@@ -64,7 +64,10 @@ impl Source {
         let last_run = info.recent_actions.last().and_then(|action| action.start_workflow_result.clone());
         // Temporal does not follow workflows that may overlap.
         let result = match last_run.filter(|_| policy != ScheduleOverlapPolicy::AllowAll) {
-            Some(execution) => self.last_result(execution).await?,
+            Some(execution) => {
+                let is_running = info.running_workflows.contains(&execution);
+                self.last_result(execution, is_running).await?
+            }
             None => None,
         };
         let description = Some(description);
@@ -117,8 +120,8 @@ impl Source {
     }
 
     /// Returns what the latest workflow was given, updated with its own outcome.
-    async fn last_result(&self, first: WorkflowExecution) -> Result<Option<ScheduleResult>> {
-        let last = WorkflowExecution { workflow_id: first.workflow_id.clone(), run_id: String::new() };
+    async fn last_result(&self, first: WorkflowExecution, is_running: bool) -> Result<Option<ScheduleResult>> {
+        let last = if is_running { None } else { self.look_up(&first.workflow_id, "").await? };
         let mut result = ScheduleResult::default();
         if let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
             self.one_event(first, HistoryEventFilterType::AllEvent).await?
@@ -126,7 +129,12 @@ impl Source {
             result.last_completion_result = started.last_completion_result;
             result.continued_failure = started.continued_failure;
         }
-        match self.one_event(last, HistoryEventFilterType::CloseEvent).await? {
+        // Asked for the close event of an open run, Temporal waits for it.
+        let outcome = match last.filter(|last| !last.is_open()) {
+            Some(last) => self.one_event(last.execution(), HistoryEventFilterType::CloseEvent).await?,
+            None => None,
+        };
+        match outcome {
             Some(Attributes::WorkflowExecutionCompletedEventAttributes(completed)) if completed.result.is_some() => {
                 result = ScheduleResult { last_completion_result: completed.result, continued_failure: None };
             }
