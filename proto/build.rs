@@ -13,6 +13,7 @@ use tonic_prost_build::Config;
 
 const OWN_FILES: &[&str] = &[
     "bristlecone/record.proto",
+    "bristlecone/temporal_source.proto",
     "bristlecone/archive.proto",
     "bristlecone/backup.proto",
     "bristlecone/backup_control.proto",
@@ -20,6 +21,7 @@ const OWN_FILES: &[&str] = &[
     "bristlecone/deployment_control.proto",
     "bristlecone/diagnostics.proto",
     "bristlecone/entity.proto",
+    "bristlecone/migration.proto",
     "bristlecone/node.proto",
     "bristlecone/admin.proto",
 ];
@@ -55,6 +57,11 @@ const BOXED: &[&str] = &[
     ".bristlecone.entity.v1.UpdateStatus.serialization_context",
     ".bristlecone.record.v1.Update.serialization_context",
     ".bristlecone.entity.v1.Input.kind.stage",
+    ".bristlecone.entity.v1.Input.kind.import",
+    ".bristlecone.entity.v1.Import.kind.run",
+    ".bristlecone.entity.v1.Import.kind.schedule",
+    ".bristlecone.entity.v1.Reply.kind.imported",
+    ".bristlecone.record.v1.Entity.mark",
     ".bristlecone.entity.v1.Reset.staged",
     ".bristlecone.record.v1.Entity.staging",
     ".bristlecone.record.v1.Head.standalone",
@@ -69,6 +76,8 @@ const BOXED: &[&str] = &[
     ".bristlecone.entity.v1.Input.kind.nexus_call_result",
     ".bristlecone.entity.v1.Input.kind.complete_nexus_operation",
     ".bristlecone.entity.v1.Reply.kind.describe_nexus",
+    ".bristlecone.record.v1.Namespace.migration",
+    ".bristlecone.node.v1.MetaCall.kind.migration",
     ".bristlecone.node.v1.Request.trace",
     ".bristlecone.node.v1.Request.kind.entity",
     ".bristlecone.node.v1.Request.kind.backup",
@@ -77,6 +86,7 @@ const BOXED: &[&str] = &[
     ".bristlecone.node.v1.MetaCall.kind.backup",
     ".bristlecone.node.v1.MetaCall.kind.deployment",
     ".bristlecone.node.v1.MetaReply.deployment",
+    ".bristlecone.node.v1.DeploymentChange.kind.import",
     ".bristlecone.node.v1.Deliver.task.activity",
     ".bristlecone.node.v1.Deliver.task.nexus",
     ".bristlecone.node.v1.Request.kind.nexus_task_result",
@@ -87,7 +97,8 @@ const BOXED: &[&str] = &[
 ];
 
 /// Messages that hold secrets. `src/secret.rs` gives them a `Debug` that shows no fields.
-const SECRET: [&str; 4] = [
+const SECRET: [&str; 5] = [
+    ".bristlecone.record.v1.TemporalEndpoint",
     ".bristlecone.record.v1.Keyring",
     ".bristlecone.record.v1.Authority",
     ".bristlecone.record.v1.JoinToken",

@@ -172,6 +172,8 @@ FIRING = {
     "pruning-fails": ("BackupFailing", cluster(first={'backup_failing{step="prune"}': 1})),
     "backup-shared": ("BackupShared", cluster(first={"backup_shared": 1})),
     "archival": ("ArchivalBehind", cluster(first={'archival_oldest_age_seconds{namespace="orders"}': per_minute(60)})),
+    "migration": ("MigrationBlocked", cluster(first={'migration_blocked{namespace="orders"}': 1})),
+    "late-writes": ("WritesAfterCutover", cluster(first={'migration_late_writes{namespace="orders"}': 1})),
     "dispute": ("ReplicasDisputed", cluster(first={"replica_check_disputed_groups": 1})),
     "repaired": ("NodeRepaired", cluster(first={"repairs_recent": 1, "repair_in_progress": 1})),
     "expiring": ("CertificateExpiring", cluster(first={"certificates_expiring": 1})),

@@ -45,6 +45,8 @@ pub enum Feature {
     WorkflowLimits,
     /// Finding the runs that are stuck, by cause.
     StuckRuns,
+    /// Moving a namespace from or to Temporal, and importing runs.
+    Migration,
 }
 
 impl Feature {
@@ -67,7 +69,8 @@ impl Feature {
             | Self::TaskQueueList
             | Self::RetentionByOutcome
             | Self::WorkflowLimits
-            | Self::StuckRuns => 3,
+            | Self::StuckRuns
+            | Self::Migration => 3,
         }
     }
 }

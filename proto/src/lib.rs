@@ -11,6 +11,7 @@
 
 mod entity_id;
 mod feature_level;
+pub mod migration;
 mod own {
     #![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all)]
     include!(concat!(env!("OUT_DIR"), "/own.rs"));

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::admin::CreateJoinTokenResponse;
-use crate::record::{Authority, JoinToken, Keyring};
+use crate::record::{Authority, JoinToken, Keyring, TemporalEndpoint};
 
 macro_rules! opaque_debug {
     ($($message:ident),*) => {$(
@@ -15,4 +15,4 @@ macro_rules! opaque_debug {
     )*};
 }
 
-opaque_debug!(Authority, CreateJoinTokenResponse, JoinToken, Keyring);
+opaque_debug!(Authority, CreateJoinTokenResponse, JoinToken, Keyring, TemporalEndpoint);

@@ -46,6 +46,21 @@ Examples:
   # Run in memory on port 7300, as an SDK's time-skipping test environment does
   bristlecone 7300";
 
+pub(super) const MIGRATE: &str = "\
+Examples:
+  # See what would move, and start to copy it
+  bristlecone migrate plan --namespace orders --temporal-address temporal:7233
+  bristlecone migrate start --namespace orders --temporal-address temporal:7233 --wait
+
+  # Once all clients and workers use this cluster's address, take the namespace over
+  bristlecone migrate verify --namespace orders
+  bristlecone migrate cutover --namespace orders
+
+Exit codes:
+  0  Success
+  1  The command failed
+  2  Something cannot move, a copy differs, or the cutover was given up";
+
 pub(super) const BACKUP: &str = "\
 Examples:
   # Show the backups in a bucket, and the times that can be restored

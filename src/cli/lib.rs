@@ -27,9 +27,11 @@ mod environment;
 mod help;
 mod kubernetes;
 mod logging;
+mod migrate;
 mod output;
 #[cfg(test)]
 mod reference;
+mod restore;
 mod retention;
 mod rows;
 mod serve;
@@ -124,6 +126,12 @@ enum Command {
     /// Back up a cluster, and list, verify, prune and restore backups.
     #[command(subcommand, after_help = help::BACKUP)]
     Backup(backup::Command),
+    /// Move a namespace from Temporal while its applications run, and back.
+    #[command(subcommand, after_help = help::MIGRATE)]
+    Migrate(Box<migrate::Command>),
+    /// Put deleted workflows, schedules or a namespace back into a running cluster. Never overwrites anything.
+    #[command(subcommand, after_help = restore::HELP)]
+    Restore(restore::Command),
     /// Create, renew and inspect TLS certificates.
     #[command(subcommand, after_help = help::CERT)]
     Cert(cert::Command),
@@ -171,7 +179,9 @@ pub fn run() -> ExitCode {
         // Start the background writer, so that not even a fatal error blocks on standard error.
         stdio::stderr();
     }
-    if runs_node || matches!(cli.command, Command::Backup(_) | Command::Cluster(_) | Command::Archive(_)) {
+    if runs_node
+        || matches!(cli.command, Command::Backup(_) | Command::Cluster(_) | Command::Archive(_) | Command::Restore(_))
+    {
         // These write payloads and keys, also through RocksDB, which takes no file mode.
         umask(umask(Mode::empty()) | Mode::RWXG | Mode::RWXO);
     }
@@ -212,6 +222,8 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Visibility(command) => visibility::run(command),
         Command::Archive(command) => archive::run(command),
         Command::Backup(command) => backup::run(command),
+        Command::Migrate(command) => migrate::run(*command),
+        Command::Restore(command) => restore::run(command),
         Command::Cert(command) => cert::run(command),
         Command::Config(command) => config::run(command),
         Command::Bench(args) => bench::command::run(args),

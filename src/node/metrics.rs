@@ -19,7 +19,7 @@ use bristlecone_base::listen::FileBudget;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::prometheus::{self, Recorder, SampledGauges};
 use bristlecone_base::tls::Listener;
-use bristlecone_storage::runtime::{Tasks, interval};
+use bristlecone_storage::runtime::{Clock, Tasks, interval};
 use metrics::gauge;
 
 use self::server::Renderer;
@@ -159,6 +159,7 @@ fn sample_namespaces(gauges: &mut SampledGauges, node: &ReconcilerContext) {
         }
     }
     archival::sample(gauges, &node.shards, &view);
+    bristlecone_migrate::job::sample(gauges, &view, node.clocks.wall());
     node.queues.sample_backlogs(gauges);
     gauges.publish();
 }

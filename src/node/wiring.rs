@@ -68,7 +68,7 @@ pub(super) struct Components {
     pub admin: Admin,
     pub backup: Arc<BackupAgent>,
     /// The background jobs, with their names.
-    pub jobs: [(&'static str, BoxFuture<'static, ()>); 6],
+    pub jobs: [(&'static str, BoxFuture<'static, ()>); 8],
     pub reconciler: Arc<ReconcilerContext>,
 }
 
@@ -121,6 +121,15 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         clocks: clocks.clone(),
         tracer: base.tracer.clone(),
     };
+    let migrations = bristlecone_migrate::job::Context {
+        meta: meta.clone(),
+        router: router.clone(),
+        history: clients.history.clone(),
+        data: namespace_data.clone(),
+        visibility: visibility.clone(),
+        dialer: env.temporal.clone(),
+        clock: env.clock.clone(),
+    };
     let admin = Admin::new(
         meta.clone(),
         router.clone(),
@@ -130,6 +139,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         control.clone(),
         backup.clone(),
         diagnoser,
+        migrations.clone(),
         env.clock.clone(),
     );
     let (shard_context, archiver, outbound) = shard_context(config, env, base, &clients, read_failures);
@@ -141,6 +151,8 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         ("worker deployments", deployments::job::run(frontend.clone()).boxed()),
         ("backup", BackupJob::new(backup.clone(), clocks.clone()).run().boxed()),
         ("archiver", archiver),
+        ("migrations", migrations.clone().run().boxed()),
+        ("exports", bristlecone_migrate::export::run(migrations.clone()).boxed()),
         ("outbound calls", outbound),
         (
             "workflow limits",
@@ -288,6 +300,7 @@ fn frontend(env: &Env, base: &Foundation, clients: &Clients, test_clock: Option<
         visibility: clients.visibility.clone(),
         namespace_data: clients.namespace_data.clone(),
         archive_locations: clients.archive_locations.clone(),
+        temporal: env.temporal.clone(),
         workers: clients.workers.clone(),
         metadata: clients.meta.clone(),
         node: base.info.clone(),

@@ -348,6 +348,22 @@ groups:
           summary: "Archival of {{ $labels.namespace }} is {{ $value | humanizeDuration }} behind."
           runbook_url: docs/operate/runbook.md#bristleconearchivalbehind
 
+      - alert: BristleconeMigrationBlocked
+        expr: max by (job, namespace) (migration_blocked{job=~".*bristlecone.*"}) > 0
+        for: 15m
+        labels: {severity: warning, temporal_namespace: "{{ $labels.namespace }}"}
+        annotations:
+          summary: "The migration of {{ $labels.namespace }} cannot finish."
+          runbook_url: docs/operate/runbook.md#bristleconemigrationblocked
+
+      - alert: BristleconeWritesAfterCutover
+        expr: max by (job, namespace) (migration_late_writes{job=~".*bristlecone.*"}) > 0
+        for: 1m
+        labels: {severity: critical, temporal_namespace: "{{ $labels.namespace }}"}
+        annotations:
+          summary: "A client of {{ $labels.namespace }} wrote to Temporal after the cutover."
+          runbook_url: docs/operate/runbook.md#bristleconewritesaftercutover
+
       - alert: BristleconeReplicasDisputed
         expr: max by (job) (replica_check_disputed_groups{job=~".*bristlecone.*"}) > 0
         for: 5m

@@ -13,6 +13,10 @@ use std::time::Duration;
 use bristlecone_base::traces::{Span, Tracer, propagation};
 use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer, SERVICE_NAME};
 use bristlecone_proto::admin::*;
+use bristlecone_proto::migration::{
+    AbortMigrationRequest, CutOverMigrationRequest, ExportNamespaceRequest, ListMigrationsRequest,
+    ListMigrationsResponse, MigrationStatus, StartMigrationRequest, VerifyMigrationRequest,
+};
 use http_body_util::{BodyExt, Full};
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -28,10 +32,18 @@ use crate::frontend::admin_service::{self, Admin};
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// A handler stops waiting this long before the caller's deadline, so that its response arrives in time.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
+/// Room for the largest batch of events.
+const RESTORE_BYTES_MAX: usize = 32 << 20;
 
 /// Returns the gRPC admin service of a cluster member.
 pub fn admin_server(admin: Admin) -> AdminServiceServer<Admin> {
-    AdminServiceServer::new(admin).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
+    AdminServiceServer::new(admin).max_decoding_message_size(RESTORE_BYTES_MAX)
+}
+
+/// Returns the maximum size in bytes of a request to an auxiliary service. It is enforced before the request is read.
+pub(super) fn bytes_max(path: &str) -> usize {
+    let called = path.strip_prefix('/').and_then(|path| path.strip_prefix(SERVICE_NAME));
+    if called == Some("/RestoreEntity") { RESTORE_BYTES_MAX } else { OTHER_REQUEST_BYTES_MAX }
 }
 
 /// Starts the span of a request, if it is an admin call in a sampled trace. An admin call never starts a trace, because
@@ -51,8 +63,11 @@ pub(super) async fn screened(frontend: &Frontend, request: http::Request<Body>) 
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
     let message = body.slice(codec::PREFIX_BYTES.min(body.len())..);
-    let package = SERVICE_NAME.rsplit_once('.').unwrap_or_default().0;
-    frontend.screen_own(package, method.name, message, !method.requirement.is_read()).map_err(status::of)?;
+    // Only one of the packages has the request.
+    for package in ["bristlecone.admin.v1", "bristlecone.migration.v1"] {
+        let is_strict = !method.requirement.is_read();
+        frontend.screen_own(package, method.name, message.clone(), is_strict).map_err(status::of)?;
+    }
     Ok(http::Request::from_parts(head, Body::new(Full::new(body))))
 }
 
@@ -151,6 +166,22 @@ admin_rpcs! {
         relocate_archive(request, deadline), audit [from_uri, to_uri, allow_empty];
     UndeleteNamespace(UndeleteNamespaceRequest) -> UndeleteNamespaceResponse: ClusterAdmin,
         undelete_namespace(request, deadline), audit [namespace];
+    StartMigration(StartMigrationRequest) -> MigrationStatus: ClusterAdmin,
+        start_migration(request, deadline), audit [namespace, rate, public_api], settings source_address;
+    ListMigrations(ListMigrationsRequest) -> ListMigrationsResponse: ClusterRead,
+        list_migrations(request), audit [namespace];
+    VerifyMigration(VerifyMigrationRequest) -> MigrationStatus: ClusterAdmin,
+        verify_migration(request, deadline), audit [namespace];
+    CutOverMigration(CutOverMigrationRequest) -> MigrationStatus: ClusterAdmin,
+        cut_over_migration(request, deadline), audit [namespace];
+    AbortMigration(AbortMigrationRequest) -> MigrationStatus: ClusterAdmin,
+        abort_migration(request, deadline), audit [namespace, stop_forwarding];
+    ExportNamespace(ExportNamespaceRequest) -> MigrationStatus: ClusterAdmin,
+        export_namespace(request, deadline), audit [namespace, target_namespace], settings target_address;
+    RestoreNamespace(RestoreNamespaceRequest) -> RestoreNamespaceResponse: ClusterAdmin,
+        restore_namespace(request, deadline), audit [namespace, finish];
+    RestoreEntity(RestoreEntityRequest) -> RestoreEntityResponse: ClusterAdmin,
+        restore_entity(request, deadline), audit [namespace, encoded_id];
     ReleaseWorkflow(ReleaseWorkflowRequest) -> ReleaseWorkflowResponse: ClusterAdmin,
         release_workflow(request, deadline), audit [namespace, workflow_id];
     SetConcurrencyLimit(SetConcurrencyLimitRequest) -> SetConcurrencyLimitResponse: NamespaceAdmin,
@@ -198,6 +229,14 @@ pub(super) async fn begin<Q>(request: Request<Q>, mut ids: TargetIds) -> Result<
 
 fn token_id(response: &CreateJoinTokenResponse) -> Option<String> {
     response.info.as_ref().map(|info| info.id.clone())
+}
+
+fn source_address(request: &StartMigrationRequest) -> TargetIds {
+    request.source.iter().map(|source| ("temporal_address", source.address.clone())).collect()
+}
+
+fn target_address(request: &ExportNamespaceRequest) -> TargetIds {
+    request.target.iter().map(|target| ("temporal_address", target.address.clone())).collect()
 }
 
 fn changed_settings(request: &ConfigureClusterRequest) -> TargetIds {

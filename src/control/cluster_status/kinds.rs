@@ -106,6 +106,9 @@ kinds! {
     ARCHIVAL: "archival", Warning, None,
         "Check that every node can write to the archive. Closed runs stay on disk until they are archived. See \
          docs/operate/archival.md.";
+    MIGRATION: "migration", Warning, None,
+        "Remove the obstacle, or abort the migration. If a client wrote to Temporal after the cutover, point it at \
+         this cluster and repeat its calls. See docs/operate/migration.md.";
     RECENT_REPAIRS: "recent-repairs", Warning, None,
         "Check the node's disk and memory, and replace the node if it needs another repair.";
     WORKFLOWS_QUARANTINED: "workflows-quarantined", Warning, None,

@@ -112,7 +112,7 @@ impl Attempt<'_> {
     /// Pauses the schedules, and copies until a pass is short enough for the pause.
     async fn prepare(&self, compared: UnixNanos) -> Result<()> {
         let session = self.session;
-        session.mark_schedules().await;
+        session.mark_schedules(false).await;
         session.patiently(|| session.pass(true)).await;
         // A schedule remembers only its last ten runs.
         session.copy_listed(Listing::StartedSince(timestamp(compared.saturating_sub(LAG_NANOS_MAX)))).await;

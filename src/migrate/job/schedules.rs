@@ -44,23 +44,26 @@ const IDENTITY: &str = "bristlecone-migrate";
 const SCHEDULES_MAX: usize = 200_000;
 
 impl Session<'_> {
-    /// Returns the schedules that either side has. Temporal's listing lacks the newest ones, and the deleted ones.
-    pub async fn schedules(&self) -> Result<Vec<EntityId>> {
-        let (source, mut ids, mut token) = (self.source().await?, BTreeSet::new(), Some(Bytes::new()));
+    /// Returns the schedules that either side lists, or with `only_unpaired` those that only one does. Temporal's
+    /// listing lacks the newest ones, and the deleted ones.
+    pub async fn schedules(&self, only_unpaired: bool) -> Result<Vec<EntityId>> {
+        let (source, mut theirs, mut token) = (self.source().await?, BTreeSet::new(), Some(Bytes::new()));
         while let Some(position) = token {
             let page = source.list_schedules(position).await?;
-            ids.extend(page.items);
-            if ids.len() > SCHEDULES_MAX {
+            theirs.extend(page.items);
+            if theirs.len() > SCHEDULES_MAX {
                 return Err(Error::Failed(format!("the namespace has more than {SCHEDULES_MAX} schedules")));
             }
             token = Some(page.next).filter(|next| !next.is_empty());
         }
-        let mut after = Some(Bytes::new());
+        self.board.lock().progress.schedules_total = theirs.len() as u64;
+        let (mut ours, mut after) = (BTreeSet::new(), Some(Bytes::new()));
         while let Some(position) = after {
             let (copies, next) = self.copies(Copies::Schedules, position).await?;
-            ids.extend(copies.iter().map(|copy| EntityKind::decode(&copy.workflow_id).1.to_owned()));
+            ours.extend(copies.iter().map(|copy| EntityKind::decode(&copy.workflow_id).1.to_owned()));
             after = next;
         }
+        let ids: BTreeSet<String> = if only_unpaired { &theirs ^ &ours } else { &theirs | &ours };
         Ok(ids.iter().map(|id| self.entity(EntityKind::Schedule, id)).collect())
     }
 
@@ -94,7 +97,7 @@ impl Session<'_> {
 
     /// Resumes the schedules that a cutover paused, and records that.
     pub async fn resume_schedules(&self, attempt: u64) -> Result<()> {
-        let resumptions = stream::iter(self.schedules().await?).map(|entity| self.resume_schedule(entity));
+        let resumptions = stream::iter(self.schedules(false).await?).map(|entity| self.resume_schedule(entity));
         resumptions.buffer_unordered(URGENT_CONCURRENCY).try_collect::<()>().await?;
         self.change(attempt, Kind::ResumedSchedules(Done {})).await
     }

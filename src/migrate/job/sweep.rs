@@ -1,8 +1,8 @@
 //! Sweeps: the first copy of everything, and later comparisons that find what no gateway has marked.
 //!
 //! # Contract
-//! After a sweep, every run and schedule that Temporal listed is either copied as of the sweep's start or later, or
-//! marked. A sweep repeats a step that fails, and marks an entity that it cannot copy.
+//! After a sweep, every run that Temporal listed is either copied as of the sweep's start or later, or marked.
+//! A sweep repeats a step that fails, and marks an entity that it cannot copy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -86,7 +86,8 @@ impl Session<'_> {
         let since = self.closed_listed.lock().map(|time| timestamp(time.saturating_sub(LAG_NANOS_MAX)));
         self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince)).await;
         *self.closed_listed.lock() = Some(began);
-        self.mark_schedules().await;
+        // A cutover copies all of them again.
+        self.mark_schedules(true).await;
         self.patiently(|| self.check_namespace()).await;
         let is_first = !self.board.lock().progress.is_first_pass_done;
         if is_first {
@@ -120,10 +121,10 @@ impl Session<'_> {
         }
     }
 
-    /// Marks every schedule. They have no version, so only a mark keeps an older copy from replacing a newer one.
-    pub async fn mark_schedules(&self) {
-        let schedules = self.patiently(|| self.schedules()).await;
-        self.board.lock().progress.schedules_total = schedules.len() as u64;
+    /// Marks the [schedules](Self::schedules). They have no version, so only a mark keeps an older copy from replacing
+    /// a newer one.
+    pub async fn mark_schedules(&self, only_unpaired: bool) {
+        let schedules = self.patiently(|| self.schedules(only_unpaired)).await;
         let mark = |entity: EntityId| async move { self.patiently(|| self.mark(&entity, Vec::new())).await };
         stream::iter(schedules).for_each_concurrent(URGENT_CONCURRENCY, mark).await;
     }

@@ -1,4 +1,4 @@
-//! Removes the data of deleted namespaces.
+//! Removes the data of deleted namespaces, and the copies of aborted migrations.
 //!
 //! # Contract
 //! The metadata leader asks all shards what they still store of a deleted namespace and removes it, until nothing is
@@ -22,6 +22,7 @@ use bristlecone_engine::metadata::Meta;
 use bristlecone_engine::routing::{NamespaceData, Result, Router};
 use bristlecone_machine::time::{duration_nanos, nanos};
 use bristlecone_proto::entity::{EntityId, PurgeEntity};
+use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::{meta_call, remains};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -167,9 +168,10 @@ impl NamespaceDeletion {
 }
 
 /// Returns whether `DeleteNamespace` was called. A namespace that was only updated to the deleted state is closed to
-/// clients, but keeps its data.
+/// clients, but keeps its data. An aborted migration loses its data too.
 fn is_deleted(namespace: &record::Namespace) -> bool {
-    namespace.state() == NamespaceState::Deleted && namespace.deleted.is_some()
+    (namespace.state() == NamespaceState::Deleted && namespace.deleted.is_some())
+        || namespace.migration_phase() == Phase::Discarding
 }
 
 fn call_deadline() -> Instant {

@@ -100,6 +100,7 @@ async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
         time: Some(timestamp(time)),
         backup: backup_summary(&backup),
         backup_warnings: backup.warnings,
+        migration_warnings: bristlecone_migrate::job::warnings(&view, time),
         ..ClusterStatusResponse::default()
     };
     let conclusions = ClusterView::new(&status);

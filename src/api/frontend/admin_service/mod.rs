@@ -19,6 +19,7 @@ mod describe_usage;
 mod diagnose;
 mod drain_node;
 mod endpoint_callers;
+mod export_namespace;
 mod finalize_upgrade;
 mod hold_cluster;
 mod join_node;
@@ -26,12 +27,14 @@ mod leave_node;
 mod list_api_keys;
 mod list_join_tokens;
 mod list_task_queues;
+mod migrations;
 mod move_shard;
 mod plan_rebalance;
 mod quorum;
 mod release_workflow;
 mod relocate_archive;
 mod remove_node;
+mod restores;
 mod resume_cluster;
 mod revoke_api_key;
 mod revoke_join_token;
@@ -80,6 +83,7 @@ pub(crate) use describe_usage::describe_usage;
 pub(crate) use diagnose::{collect_details, diagnose};
 pub(crate) use drain_node::drain_node;
 pub(crate) use endpoint_callers::{list_endpoint_callers, set_endpoint_callers};
+pub(crate) use export_namespace::export_namespace;
 pub(crate) use finalize_upgrade::finalize_upgrade;
 pub(crate) use hold_cluster::hold_cluster;
 pub(crate) use join_node::join_node;
@@ -87,12 +91,14 @@ pub(crate) use leave_node::leave_node;
 pub(crate) use list_api_keys::list_api_keys;
 pub(crate) use list_join_tokens::list_join_tokens;
 pub(crate) use list_task_queues::list_task_queues;
+pub(crate) use migrations::{abort_migration, cut_over_migration, list_migrations, start_migration, verify_migration};
 pub(crate) use move_shard::move_shard;
 pub(crate) use plan_rebalance::plan_rebalance;
 pub(crate) use release_workflow::release_workflow;
 pub(crate) use relocate_archive::relocate_archive;
 pub(crate) use remove_node::remove_node;
 pub use remove_node::remove_replaced;
+pub(crate) use restores::{restore_entity, restore_namespace};
 pub(crate) use resume_cluster::resume_cluster;
 pub(crate) use revoke_api_key::revoke_api_key;
 pub(crate) use revoke_join_token::revoke_join_token;
@@ -129,6 +135,7 @@ pub struct Admin {
     control: Arc<ClusterControl>,
     backup: Arc<BackupAgent>,
     diagnoser: Arc<Diagnoser>,
+    migrations: bristlecone_migrate::job::Context,
     clock: Arc<dyn Clock>,
     reports: Arc<cluster_status::StatusReports>,
 }
@@ -145,6 +152,7 @@ impl Admin {
         control: Arc<ClusterControl>,
         backup: Arc<BackupAgent>,
         diagnoser: Arc<Diagnoser>,
+        migrations: bristlecone_migrate::job::Context,
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
@@ -156,6 +164,7 @@ impl Admin {
             control,
             backup,
             diagnoser,
+            migrations,
             clock,
             reports: Arc::default(),
         }

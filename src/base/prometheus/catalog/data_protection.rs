@@ -37,6 +37,23 @@ pub(super) const METRICS: &[Metric] = &[
         .by(&["operation", "result"])
         .zeroed(&[&["history", "list"], &["ok", "not_found", "unavailable", "corrupt", "rejected"]]),
     counter(
+        "migration_gateway_calls",
+        "Calls of moving namespaces. The `event` is `forwarded` for each call to Temporal, `queued` for a wait in a \
+         cutover, and `repeated` if a cutover overtook the response, so that the call ran again here.",
+    )
+    .by(&["event"])
+    .on_first_use(),
+    gauge("migration_runs_total", "Runs that a migration or an export has to copy.").by(NAMESPACE).on_first_use(),
+    gauge("migration_runs_copied", "Runs that it has copied.").by(NAMESPACE).on_first_use(),
+    gauge("migration_backlog", "Workflow ids and schedules that wait to be copied.").by(NAMESPACE).on_first_use(),
+    gauge("migration_blocked", "1 while it fails, or has found something that cannot move.")
+        .by(NAMESPACE)
+        .on_first_use(),
+    gauge("migration_paused", "1 while it makes the namespace's calls wait.").by(NAMESPACE).on_first_use(),
+    gauge("migration_late_writes", "1 for a day after a client wrote to Temporal although the cutover was done.")
+        .by(NAMESPACE)
+        .on_first_use(),
+    counter(
         "object_store_requests",
         "Calls to object stores, each counted once however often it was tried. The result is `ok`, `not_found`, \
          `unavailable`, `denied` or `invalid`.",
