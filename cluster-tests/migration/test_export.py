@@ -57,7 +57,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
         order = await resting_order(here, "order", search_attributes=CUSTOMER, memo={"gift": True})
         await order.signal(Order.note, "fragile")
         await order.start_update(Order.track, id="where", wait_for_stage=WorkflowUpdateStage.ACCEPTED)
-        await counted(here, "counter", [1, 2, 3])
+        await counted(here, "counter", range(1, 11))
         failed = await here.start_workflow(Invoice.run, False, id="failed", task_queue=QUEUE)
         with pytest.raises(WorkflowFailureError):
             await failed.result()
@@ -118,7 +118,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
             request_id="reset",
         )
         await there.workflow_service.reset_workflow_execution(reset)
-        expected = {"counter": 6, "failed": "billed", "stuck": "billed", "nap": "rested", "delayed": "rested"}
+        expected = {"counter": 55, "failed": "billed", "stuck": "billed", "nap": "rested", "delayed": "rested"}
         assert {it: await there.get_workflow_handle(it).result() for it in expected} == expected
 
     created = (await there.get_schedule_handle("tick").describe()).info.created_at
@@ -134,6 +134,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
     await there.get_schedule_handle("tick").delete()
 
 
+@pytest.mark.full
 async def test_a_failed_export_leaves_the_namespace_here(cluster, temporal):
     name = cluster.create_namespace("orders")
     add_customer_attribute(cluster, name)

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! Temporal cannot hold a namespace or replace an imported run. So closed runs are copied while applications run, but
-//! open runs only once, while the namespace is held here. Everything is read back before one entry passes the ownership.
+//! open runs only once, while the namespace is held here. All is read back before one entry passes the ownership.
 //!
 //! | Phase | The job | After a crash |
 //! | --- | --- | --- |
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_engine::metadata::Meta;
-use bristlecone_engine::routing::{HistoryClient, NamespaceData};
+use bristlecone_engine::routing::{HistoryClient, NamespaceData, VisibilityClient};
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
@@ -36,6 +36,7 @@ use bristlecone_proto::migration::{Finding, Migration, Options, Phase, Progress,
 use bristlecone_proto::node::migration_change::{Advance, Kind, Report};
 use bristlecone_proto::node::scan_runs::{Cursor, Part};
 use bristlecone_proto::record::Namespace;
+use bristlecone_query::Filter;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Clock, interval};
 use parking_lot::Mutex;
@@ -63,6 +64,7 @@ struct ExportJob {
     meta: Meta,
     data: Arc<NamespaceData>,
     history: HistoryClient,
+    visibility: Arc<VisibilityClient>,
     dialer: Arc<dyn Dialer>,
     clock: Arc<dyn Clock>,
 }
@@ -105,8 +107,8 @@ struct State {
 
 /// Exports namespaces, one at a time, until the node stops.
 pub async fn run(context: Context) {
-    let Context { meta, data, history, dialer, clock, .. } = context;
-    ExportJob { meta, data, history, dialer, clock }.run().await;
+    let Context { meta, data, history, visibility, dialer, clock, .. } = context;
+    ExportJob { meta, data, history, visibility, dialer, clock }.run().await;
 }
 
 impl ExportJob {
@@ -273,9 +275,12 @@ impl Export<'_> {
     async fn copy_while_live(&self) -> Result<Phase> {
         self.require_stage(&[Stage::Closed]).await?;
         obstacles::refuse_lasting(&self.obstacles().await?)?;
+        let all = Filter::all_of(Vec::new());
         loop {
             self.copy_settings().await?;
-            if self.copy_closed_runs().await? <= CAUGHT_UP_RUNS {
+            let total = self.job.visibility.count(self.id, &all, deadline()).await?.count;
+            self.state.lock().progress.runs_total = total.unsigned_abs();
+            if self.copy_closed_runs(CAUGHT_UP_RUNS).await? {
                 break;
             }
         }
@@ -286,7 +291,7 @@ impl Export<'_> {
 
     async fn drain(&self, end: Instant, options: Options) -> Result<Phase> {
         self.copy_settings().await?;
-        self.copy_closed_runs().await?;
+        self.copy_closed_runs(0).await?;
         let found = self.obstacles().await?;
         obstacles::refuse_lasting(&found)?;
         let is_late = end <= Instant::now();
@@ -322,7 +327,7 @@ impl Export<'_> {
         }
         if self.require_stage(&[Stage::Closed, Stage::Open, Stage::Complete]).await? != Stage::Complete {
             self.copy_settings().await?;
-            while self.copy_closed_runs().await? > 0 {}
+            while !self.copy_closed_runs(0).await? {}
             self.target.set_stage(Stage::Open).await?;
             self.copy_routing().await?;
             self.copy_open_runs().await?;

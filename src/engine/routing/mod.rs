@@ -49,7 +49,7 @@ pub use namespace_data::NamespaceData;
 pub use principal::on_behalf_of;
 pub use requests::EntityRequest;
 pub use router::Router;
-pub use run_scan::BATCH_JOB_TYPE;
+pub use run_scan::{BATCH_JOB_TYPE, RUNS_PER_SLOT};
 pub use shard_sender::ShardSender;
 pub use store::LocalStore;
 pub use visibility::VisibilityClient;

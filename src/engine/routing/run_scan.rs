@@ -29,7 +29,8 @@ use super::{NamespaceData, Result};
 use crate::loader::{self, LoadError};
 use crate::metadata::slots;
 
-const RUNS_PER_SLOT: usize = 8;
+/// The most runs of one slot that a scan returns.
+pub const RUNS_PER_SLOT: usize = 8;
 /// A shard adds no further run to a response of this size.
 const RESPONSE_BYTES: usize = 256 << 10;
 const OBSTACLES_PER_KIND: usize = 5;

@@ -2,11 +2,12 @@
 //!
 //! # Contract
 //! The runs of a workflow id are imported one at a time, oldest first, and each gets higher task ids than the one
-//! before. Temporal takes a run with lower ones for the loser of a conflict, and applies its signals to the current run.
+//! before. Temporal takes a run with lower ones for the loser of a conflict, and applies its signals to the newer run.
 //! A run that exists is never imported again, because Temporal would report success and keep the old events.
 
 use std::collections::BTreeMap;
 
+use bristlecone_engine::routing::RUNS_PER_SLOT;
 use bristlecone_machine::reply::code;
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::entity::EntityId;
@@ -54,13 +55,14 @@ const OPTION_PATHS: [&str; 9] = [
 ];
 
 impl Export<'_> {
-    /// Copies the next few closed runs of each slot. Returns how many there were.
-    pub(super) async fn copy_closed_runs(&self) -> Result<usize> {
+    /// Copies the next few closed runs of each slot. Returns whether there were at most `few`, and no slot has more.
+    pub(super) async fn copy_closed_runs(&self, few: usize) -> Result<bool> {
         let cursors = self.state.lock().closed.clone();
         let runs = self.job.data.scan_runs(self.id, Part::Closed, &cursors, deadline()).await?.runs;
-        let count = runs.len();
+        let mut slots = runs.chunk_by(|run, next| run.slot == next.slot);
+        let is_caught_up = runs.len() <= few && slots.all(|of_slot| of_slot.len() < RUNS_PER_SLOT);
         self.copy_all(runs, Part::Closed).await?;
-        Ok(count)
+        Ok(is_caught_up)
     }
 
     /// Copies all open runs and schedules. The namespace must be held.

@@ -187,6 +187,10 @@ impl Target {
     async fn describe(&self) -> Result<Option<NamespaceInfo>> {
         let request = api::DescribeNamespaceRequest { namespace: self.name(), ..Default::default() };
         let described = if_found(self.workflow::<api::DescribeNamespaceResponse>("DescribeNamespace", &request).await)?;
+        if described.as_ref().is_some_and(|described| described.is_global_namespace) {
+            let name = self.name();
+            return Err(Error::Fatal(format!("namespace {name} in Temporal is global; export to a local or new one")));
+        }
         Ok(described.and_then(|described| described.namespace_info))
     }
 
