@@ -1,7 +1,7 @@
 //! Fuzzes imported runs. An import is either rejected with a reason and writes nothing, or yields a run that continues.
 
 use bristlecone_base::proto_json;
-use bristlecone_machine::time::{NANOS_PER_MS, RealTime};
+use bristlecone_machine::time::RealTime;
 use bristlecone_machine::{Entity, Limits, Namespace, Step, StepContext, check, deadline, step};
 use bristlecone_proto::entity::{EntityId, Import, ImportRun, Input, RunState, import, input, reply};
 use bristlecone_proto::record;
@@ -19,6 +19,7 @@ use crate::target::{Target, Verdict};
 
 /// 2026-01-01T00:00:00Z, in seconds.
 const NOW: i64 = 1_767_225_600;
+const SECOND: i64 = 1_000_000_000;
 const TIME: Option<Timestamp> = Some(Timestamp { seconds: NOW, nanos: 0 });
 
 /// Returns events that leave work of every kind pending, as pairs of their type and attributes.
@@ -115,15 +116,15 @@ fn apply(entity: &mut Entity, kind: input::Kind, now: i64) -> Result<(), String>
 
 fn import(entity: &mut Entity, run: &ImportRun, is_copy: bool) -> Result<(), String> {
     let import = Import { id: 1, is_copy, mark: 0, kind: Some(import::Kind::Run(run.clone().into())) };
-    apply(entity, input::Kind::Import(import.into()), NOW * 1_000 * NANOS_PER_MS)
+    apply(entity, input::Kind::Import(import.into()), NOW * SECOND)
 }
 
 /// Lets the run's timers fire, and sends it requests, which may be rejected.
 fn continue_run(mut entity: Entity) {
     let execution = || Some(WorkflowExecution { workflow_id: "order-1".into(), run_id: String::new() });
-    let mut now = NOW * 1_000 * NANOS_PER_MS;
+    let mut now = NOW * SECOND;
     for _ in 0..6 {
-        now = deadline(&entity).durable.unwrap_or(now).clamp(now, (NOW + 86_400) * 1_000 * NANOS_PER_MS) + 1;
+        now = deadline(&entity).durable.unwrap_or(now).min((NOW + 86_400) * SECOND).max(now) + 1;
         drop(apply(&mut entity, input::Kind::Wake(Default::default()), now));
     }
     let describe = DescribeWorkflowExecutionRequest { execution: execution(), ..Default::default() };
