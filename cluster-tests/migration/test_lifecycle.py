@@ -5,6 +5,7 @@ import json
 import shutil
 import time
 from datetime import timedelta
+from urllib.request import Request
 
 import pytest
 from playwright.async_api import async_playwright, expect
@@ -118,7 +119,8 @@ def direct_writers(status):
 
 
 def metrics(cluster):
-    with cluster.http.open(f"https://{cluster.address(1, 'metrics')}/metrics", timeout=TIMEOUT) as response:
+    url, headers = f"https://{cluster.address(1, 'metrics')}/metrics", {"Authorization": f"Bearer {cluster.admin_key}"}
+    with cluster.http.open(Request(url, headers=headers), timeout=TIMEOUT) as response:
         return response.read().decode()
 
 
