@@ -35,6 +35,8 @@ use crate::script;
 use crate::tenants::{Client, Tenant, call, execution};
 
 const WORKFLOWS: [&str; 3] = ["a", "b", "c"];
+/// Enough that one is always free, although some still work on runs that were replaced.
+const WORKERS: usize = 12;
 /// Each way. It is long, so that crashes fall between the calls of one import.
 const LATENCY: Duration = Duration::from_millis(100);
 
@@ -55,7 +57,7 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     cluster.world.temporal.get_or_init(|| Arc::new(target.clone()) as Arc<dyn Dialer>);
     let cluster = cluster.form().await?;
     let acknowledged = Mutex::new(BTreeSet::new());
-    let work = futures::future::join_all((0..WORKFLOWS.len()).map(|number| run_tasks(&cluster, number)));
+    let work = futures::future::join_all((0..WORKERS).map(|number| run_tasks(&cluster, number)));
     tokio::select! {
         biased;
         ended = async { tokio::try_join!(biased; send_signals(&cluster, &acknowledged), export(&cluster)) } => ended?,
@@ -109,7 +111,7 @@ async fn send_signals(cluster: &TestCluster, acknowledged: &Mutex<BTreeSet<Strin
     let (mut client, tenant) = (client(cluster, "signals"), Tenant { name: NAMESPACE.into(), id: String::new() });
     for (number, id) in WORKFLOWS.into_iter().cycle().enumerate() {
         let name = number.to_string();
-        let outcome = if number % 30 < WORKFLOWS.len() {
+        let outcome = if number % 90 < WORKFLOWS.len() {
             let mut start = api::StartWorkflowExecutionRequest { request_id: name, ..tenant.start(id) };
             start.set_workflow_id_conflict_policy(WorkflowIdConflictPolicy::TerminateExisting);
             call!(client, "export", start_workflow_execution, start).map(|started| started.map(|_| None))
