@@ -157,7 +157,7 @@ class Bank:
         await self.client.start_workflow(Ledger.run, id="python-ledger", **START)
         await self.client.start_workflow(Escrow.run, id="python-escrow", **START)
         action = ScheduleActionStartWorkflow(Fee.run, id="python-fee", **START)
-        spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(timedelta(seconds=2))])
+        spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(timedelta(seconds=4))])
         policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL)
         await self.client.create_schedule("python-fees", Schedule(action, spec, policy))
         await self.escrow_token

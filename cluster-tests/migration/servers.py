@@ -156,15 +156,17 @@ class Balancer:
 
 @contextmanager
 def bristlecone_cluster(**options):
-    """Runs a `Bristlecone`."""
+    """Runs a `Bristlecone`, and fails if a node has exited by itself."""
     with tempfile.TemporaryDirectory(prefix="migration-") as directory:
         cluster = Bristlecone(Path(directory), **options)
         try:
             cluster.start_all()
             yield cluster
         finally:
+            crashed = [n for n, process in cluster.processes.items() if process.poll() is not None]
             for n in NODES:
                 cluster.kill(n)
+            assert not crashed, (cluster.directory / f"n{crashed[0]}.log").read_text()[-2000:]
 
 
 @contextmanager

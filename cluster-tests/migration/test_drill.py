@@ -13,10 +13,12 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from datetime import datetime
 from pathlib import Path
 
+import pytest
+
 from harness import NODES, TIMEOUT
 from servers import Balancer, bristlecone_cluster, temporal_server, until
 
-FEE_INTERVAL_SECONDS = 2
+FEE_INTERVAL_SECONDS = 4
 
 
 class Application:
@@ -53,6 +55,7 @@ async def application(log, *command):
         await process.wait()
 
 
+@pytest.mark.full
 async def test_applications_keep_running_while_their_namespace_moves_here_and_back(temporal, tmp_path):
     began = time.monotonic()
 

@@ -20,6 +20,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
 from harness import TIMEOUT, WORKFLOW_OPTIONS
+from proxy import proxy
 from servers import Balancer, until
 
 HOUR = timedelta(hours=1)
@@ -182,6 +183,36 @@ async def test_forwarded_calls_pass_this_clusters_checks_first(cluster, temporal
     await migrate(cluster, "abort", namespace)
 
 
+async def test_temporal_gets_the_migrations_key_and_nothing_from_a_held_cluster(cluster, temporal, namespace):
+    client = await cluster.connect(namespace)
+    request = api.CountWorkflowExecutionsRequest(namespace=namespace)
+
+    async def count():
+        return await client.workflow_service.count_workflow_executions(request, **LONG)
+
+    with proxy(temporal, api_key="first") as source:
+        endpoint = "--temporal-address", source.address, "--temporal-tls=false"
+        await migrate(cluster, "start", namespace, *endpoint, "--temporal-api-key=first")
+        await count()
+        source.api_key = "second"
+        refusal = await error_of(count())
+        assert refusal.status == RPCStatusCode.UNAVAILABLE and "credentials of the migration" in refusal.message
+        await migrate(cluster, "start", namespace, *endpoint, "--temporal-api-key=second")
+        await count()
+
+        await asyncio.to_thread(cluster.cli, "cluster", "hold")
+        try:
+            assert (await error_of(count())).status == RPCStatusCode.UNAVAILABLE
+        finally:
+            await asyncio.to_thread(cluster.cli, "cluster", "resume")
+        await count()
+        await migrate(cluster, "abort", namespace)
+
+    headers = {"Authorization": f"Bearer {cluster.admin_key}"}
+    scrape = urllib.request.Request(f"https://{cluster.address(1, 'metrics')}/metrics", headers=headers)
+    assert b'migration_gateway_calls{event="forwarded"}' in cluster.http.open(scrape, timeout=TIMEOUT).read()
+
+
 async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, temporal, namespace):
     await start_migration(cluster, namespace, temporal.address)
     client = await cluster.connect(namespace)
@@ -198,6 +229,12 @@ async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, t
     pages.maximum_page_size = 2
     first_page = await service.get_workflow_execution_history(pages)
     assert first_page.next_page_token
+    runs = api.ListWorkflowExecutionsRequest(namespace=namespace, page_size=1)
+
+    async def list_token():
+        return (await service.list_workflow_executions(runs)).next_page_token
+
+    runs.next_page_token = await until(list_token, "a list with two pages")
 
     async with worker(client):
         basket = await client.start_workflow(Basket.run, id="basket", task_queue="baskets")
@@ -239,6 +276,7 @@ async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, t
         page = await service.get_workflow_execution_history(pages)
         events += page.history.events
     assert [event.event_id for event in events] == list(range(1, 7))
+    assert (await error_of(list_token())).status == RPCStatusCode.INVALID_ARGUMENT
 
 
 async def test_a_node_that_missed_the_cutover_acknowledges_nothing_for_temporal(cluster, temporal, namespace):

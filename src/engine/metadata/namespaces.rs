@@ -21,6 +21,8 @@ pub(super) struct Namespaces {
     sorted: Arc<OnceLock<Vec<Arc<NamespaceEntry>>>>,
     /// Replaced only when its content changes.
     pub frozen: FrozenNamespaces,
+    /// The ids of those whose calls a migration forwards, queues or refuses, or may soon.
+    pub moving: BTreeSet<String>,
 }
 
 /// The ids of the namespaces whose executions make no progress; see [`NamespaceEntry::is_frozen`].
@@ -58,6 +60,12 @@ impl Namespaces {
     pub fn put(&mut self, entry: NamespaceEntry) {
         let entry = Arc::new(entry);
         self.set_frozen(&entry.record.id, entry.is_frozen());
+        let phase = entry.record.migration_phase();
+        if phase.is_held() || phase.is_exporting() {
+            self.moving.insert(entry.record.id.clone());
+        } else {
+            self.moving.remove(&entry.record.id);
+        }
         set(&mut self.by_id, &entry.record.id, Some(Arc::clone(&entry)));
         self.sorted = Arc::default();
     }
@@ -65,6 +73,7 @@ impl Namespaces {
     /// Removes a namespace, but not the row that maps its name.
     pub fn remove(&mut self, id: &str) {
         self.set_frozen(id, false);
+        self.moving.remove(id);
         set(&mut self.by_id, id, None);
         self.sorted = Arc::default();
     }

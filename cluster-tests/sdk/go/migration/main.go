@@ -219,7 +219,7 @@ func open() {
 	start("go-escrow", Escrow)
 	_, err := connection.ScheduleClient().Create(ctx, client.ScheduleOptions{
 		ID:      "go-fees",
-		Spec:    client.ScheduleSpec{Intervals: []client.ScheduleIntervalSpec{{Every: 2 * time.Second}}},
+		Spec:    client.ScheduleSpec{Intervals: []client.ScheduleIntervalSpec{{Every: 4 * time.Second}}},
 		Overlap: enums.SCHEDULE_OVERLAP_POLICY_ALLOW_ALL,
 		Action: &client.ScheduleWorkflowAction{
 			ID: "go-fee", Workflow: Fee, TaskQueue: queue, WorkflowTaskTimeout: taskTimeout,

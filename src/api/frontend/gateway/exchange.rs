@@ -89,7 +89,7 @@ impl Passage {
         }
         if let Err(rejection) = self.check_token(namespace) {
             // This node may not know yet that the cluster has taken over, and has issued the token since.
-            return if self.confirm(Subject::default(), counted).await? {
+            return if Box::pin(self.confirm(Subject::default(), counted)).await? {
                 Err(rejection)
             } else {
                 Ok(Answer::Superseded)
@@ -121,9 +121,10 @@ impl Passage {
         if self.rpc.name == "DeleteWorkflowExecution" && matches!(outcome, Some(Ok(_))) {
             self.await_deletion(temporal::Client::new(connection, &namespace.name)).await;
         }
+        // Boxed, so that the many polls and waits that never get here stay small.
         let needs_confirming = kind != Kind::Transient && (outcome.is_some() || kind.is_write());
-        if needs_confirming && !self.confirm(subject, counted).await? {
-            let is_imported = kind == Kind::ActivityPoll && self.is_started_here(namespace, response).await?;
+        if needs_confirming && !Box::pin(self.confirm(subject, counted)).await? {
+            let is_imported = kind == Kind::ActivityPoll && Box::pin(self.is_started_here(namespace, response)).await?;
             if !is_imported {
                 return Ok(Answer::Superseded);
             }
