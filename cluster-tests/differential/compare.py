@@ -19,7 +19,9 @@ from temporalio.service import RPCError
 from release import RELEASE
 
 GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "compatibility.md"
-UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
+PLAIN_UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
+# A request id that a server derives from a run id counts as one UUID.
+UUID = re.compile(rf"{PLAIN_UUID}(?::\d+:\d+|:{PLAIN_UUID})?")
 TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
 # Fields whose values depend on timing or on the server's encoding.
 OPAQUE = re.compile(
@@ -56,6 +58,9 @@ def flatten(message, path):
     kind = message.DESCRIPTOR.full_name
     if kind == "google.protobuf.Timestamp":
         yield path, "<time>"
+    elif kind == "google.protobuf.Duration" and path.endswith("skipped_duration"):
+        # The real time that passes before a skip is not part of it.
+        yield path, f"{round(message.seconds / 60)} minutes"
     elif kind == "google.protobuf.Duration":
         yield path, opaque_or(path, message.ToJsonString())
     elif kind == "google.protobuf.Any":

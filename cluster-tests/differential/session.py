@@ -46,7 +46,7 @@ class Session:
     async def call(self, rpc, label="", **fields):
         """Records a call, which the guide can name by `label`. Returns its response, or None if it fails."""
         outcome = await self.attempt(rpc, self.request(rpc, **fields))
-        self.transcript.append(compare.Step(rpc, label, compare.flatten_outcome(outcome)))
+        self.note(rpc, outcome, label)
         return None if isinstance(outcome, RPCError) else outcome
 
     async def validate(self, rpc, request, label):
@@ -73,7 +73,7 @@ class Session:
     async def eventually(self, rpc, condition, **fields):
         """Like `wait`, but records the last response."""
         response = await self.wait(rpc, condition, **fields)
-        self.transcript.append(compare.Step(rpc, "", compare.flatten_outcome(response)))
+        self.note(rpc, response)
         return response
 
     async def http(self, method, path, body=None, headers=None):
@@ -84,6 +84,10 @@ class Session:
         status, content = await asyncio.to_thread(fetch, request)
         self.record("HTTP", {"status": status, "body": content}, f"{method} {path}")
         return content
+
+    def note(self, rpc, outcome, label=""):
+        """Records a response or an RPCError."""
+        self.transcript.append(compare.Step(rpc, label, compare.flatten_outcome(outcome)))
 
     def record(self, kind, value, label=""):
         """Records a JSON value."""

@@ -11,6 +11,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from temporalio.api.command.v1 import Command
 
 from messages import HOUR, Workflow, command, complete, failure, payloads, schedule_activity, start_fields
+from release import IS_NEWER
 from session import run
 
 # Each command needs a workflow of its own, so the short form tries only some of the mutations.
@@ -30,7 +31,26 @@ def requests(name):
     schedule = {"spec": {"interval": [{"interval": HOUR}]}, "action": {"start_workflow": start_fields(name)}}
     deployment = {"deployment_name": name}
     version = {"deployment_version": deployment | {"build_id": "1"}}
-    return {
+    operation = {"operation_id": name}
+    options = {"activity_options": {"heartbeat_timeout": HOUR}, "update_mask": {"paths": ["heartbeat_timeout"]}}
+    newer = {
+        "PauseActivityExecution": standalone,
+        "UnpauseActivityExecution": standalone,
+        "ResetActivityExecution": standalone,
+        "UpdateActivityExecutionOptions": standalone | options,
+        "PollActivityExecution": standalone,
+        "DeleteActivityExecution": standalone,
+        "StartNexusOperationExecution": operation | {"endpoint": "missing", "service": "s", "operation": "o"},
+        "DescribeNexusOperationExecution": operation,
+        "PollNexusOperationExecution": operation,
+        "RequestCancelNexusOperationExecution": operation,
+        "TerminateNexusOperationExecution": operation,
+        "DeleteNexusOperationExecution": operation,
+        "PollWorkflowExecutionTimeSkipping": target | {"fast_forward_id": "f"},
+        "CreateWorkerDeploymentVersion": version,
+        "UpdateWorkerDeploymentVersionComputeConfig": version,
+    }
+    return (newer if IS_NEWER else {}) | {
         "StartWorkflowExecution": start_fields(name, retry_policy={}, priority={}),
         "SignalWithStartWorkflowExecution": start_fields(name, signal_name="s"),
         "SignalWorkflowExecution": target | {"signal_name": "s"},

@@ -5,7 +5,13 @@ import json
 import re
 from datetime import timedelta
 
-from messages import HOUR, Workflow, command, complete, failure, payload
+import pytest
+from temporalio.api.workflowservice.v1 import (
+    SignalWithStartWorkflowExecutionRequest,
+    SignalWithStartWorkflowExecutionResponse,
+)
+
+from messages import HOUR, Workflow, command, complete, failure, payload, start_fields
 from session import NAMESPACE, WAIT_TIMEOUT, compared
 
 
@@ -73,6 +79,27 @@ async def test_asynchronous_operation(s):
     await caller.decide(complete())
     is_delivered = lambda found: found.callbacks[0].state == 5  # noqa: E731
     await s.eventually("DescribeWorkflowExecution", is_delivered, execution=handler.execution)
+
+
+@pytest.mark.newer
+@compared
+async def test_signal_with_start_from_a_workflow(s):
+    caller, target = Workflow(s), Workflow(s, "-target")
+    request = SignalWithStartWorkflowExecutionRequest(**start_fields(target.id, signal_name="s"))
+    metadata = {"encoding": b"binary/protobuf", "messageType": request.DESCRIPTOR.full_name.encode()}
+    operation = {"endpoint": "__temporal_system", "service": "temporal.api.workflowservice.v1.WorkflowService"}
+    operation |= {"operation": "SignalWithStartWorkflowExecution"}
+    operation |= {"input": {"metadata": metadata, "data": request.SerializeToString()}}
+    await caller.start()
+    await caller.decide(command("schedule_nexus_operation", **operation))
+    task = await s.peek("PollWorkflowTaskQueue", task_queue={"name": caller.id})
+    result = task.history.events[5].nexus_operation_completed_event_attributes.result
+    response = SignalWithStartWorkflowExecutionResponse.FromString(result.data)
+    result.ClearField("data")
+    s.note("SignalWithStartWorkflowExecution", response, "from a workflow")
+    s.note("PollWorkflowTaskQueue", task)
+    await caller.respond(task, command("schedule_nexus_operation", **operation | {"operation": "missing"}))
+    await target.inspect()
 
 
 @compared

@@ -163,6 +163,11 @@ async def test_reported_problems(s):
     await workflow.signal()
     await workflow.decide()
     await workflow.describe()
+    # A reset fails a task too.
+    await workflow.call("ResetWorkflowExecution", workflow_task_finish_event_id=4, reason="r")
+    task = await workflow.poll()
+    await s.call("RespondWorkflowTaskFailed", task_token=task.task_token, cause=UNHANDLED, failure=failure("bug"))
+    await workflow.describe()
 
 
 @compared
@@ -265,7 +270,7 @@ async def test_operator_commands_by_activity_id(s):
     await s.call("ResetActivityExecution", keep_paused=True, reset_heartbeat=True, **target)
     await workflow.describe()
     await s.call("UnpauseActivityExecution", **target)
-    task = await workflow.poll_activity()
+    task = await workflow.poll_activity(label="updated")
     await s.call("ResetActivityExecution", restore_original_options=True, **target)
     await s.call("RecordActivityTaskHeartbeat", task_token=task.task_token)
     await workflow.describe()

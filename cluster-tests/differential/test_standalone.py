@@ -21,9 +21,11 @@ EVERYTHING = {f"include_{part}": True for part in ["input", "outcome", "heartbea
 class Activity:
     """A standalone activity with a task queue of the same name."""
 
-    def __init__(self, session, suffix=""):
+    def __init__(self, session, suffix="", state=""):
         self.session = session
         self.id = session.name + suffix
+        # The key of `STATES` to which the script brings it.
+        self.state = state
         self.task = None
 
     def call(self, rpc, **fields):
@@ -92,7 +94,7 @@ COMMANDS = {
     "delay": lambda it: it.update(start_delay=HOUR),
     "cancel": Activity.cancel,
     "terminate": lambda it: it.call("TerminateActivityExecution", reason="why"),
-    "complete": lambda it: it.call("RespondActivityTaskCompletedById", result=payloads(2)),
+    "complete": lambda it: it.call("RespondActivityTaskCompletedById", label=it.state, result=payloads(2)),
 }
 
 
@@ -100,7 +102,7 @@ COMMANDS = {
 async def test_every_command_in_a_state(servers, state):
     async def script(s):
         for name, command in COMMANDS.items():
-            activity = Activity(s, f"-{name}")
+            activity = Activity(s, f"-{name}", state)
             await activity.start()
             for step in STATES[state]:
                 await step(activity)
@@ -198,7 +200,8 @@ async def test_lists_and_batch_jobs_of_standalone_activities(s):
         await activity.start(task_queue={"name": s.name})
     await activities[0].pause()
     query = f"TaskQueue = '{s.name}'"
-    await s.eventually("ListActivityExecutions", lambda it: it.executions, query=f"{query} AND ExecutionStatus='Paused'")
+    paused = f"{query} AND ExecutionStatus = 'Paused'"
+    await s.eventually("ListActivityExecutions", lambda it: it.executions, query=paused)
     await s.eventually("CountActivityExecutions", lambda it: it.count == 2, query=query)
     job = {"job_id": s.name, "reason": "why", "visibility_query": query}
     await s.call("StartBatchOperation", terminate_activities_operation={"identity": "me", "reason": "why"}, **job)
@@ -207,6 +210,20 @@ async def test_lists_and_batch_jobs_of_standalone_activities(s):
     for activity in activities:
         described = await activity.describe()
         assert described.info.status == ActivityExecutionStatus.ACTIVITY_EXECUTION_STATUS_TERMINATED
+
+
+@compared
+async def test_batch_jobs_cancel_and_delete_standalone_activities(s):
+    activity = Activity(s)
+    await activity.start()
+    await s.eventually("CountActivityExecutions", lambda it: it.count, query=f"TaskQueue = '{s.name}'")
+    for name, operation in [("cancel", {"identity": "me", "reason": "why"}), ("delete", {})]:
+        await activity.describe()
+        job = {"job_id": f"{s.name}-{name}"}
+        fields = {"reason": "why", "visibility_query": f"TaskQueue = '{s.name}'"}
+        await s.call("StartBatchOperation", **job, **fields, **{f"{name}_activities_operation": operation})
+        await s.eventually("DescribeBatchOperation", lambda it: it.HasField("close_time"), **job)
+    await s.eventually("CountActivityExecutions", lambda it: not it.count, query=f"TaskQueue = '{s.name}'")
 
 
 class Operation:
@@ -261,6 +278,8 @@ async def test_standalone_operations(s):
     await operation.call("TerminateNexusOperationExecution", reason="why")
     await operation.reached("CLOSED")
     await s.eventually("CountNexusOperationExecutions", lambda it: it.count == 3, query=f"Endpoint = '{s.name}'")
+    is_closed = lambda it: it.operations and it.operations[0].HasField("close_time")  # noqa: E731
+    await s.eventually("ListNexusOperationExecutions", is_closed, query=f"OperationId = '{operation.id}'")
     await operation.call("DeleteNexusOperationExecution")
 
 
@@ -293,7 +312,9 @@ async def test_activity_and_update_complete_operations_by_callback(s):
     update = asyncio.create_task(s.peek("UpdateWorkflowExecution", **fields))
     task = await s.peek("PollWorkflowTaskQueue", task_queue={"name": workflow.id})
     [message] = task.messages
-    acceptance = Acceptance(accepted_request_message_id=message.id, accepted_request_sequencing_event_id=message.event_id)
+    acceptance = Acceptance(
+        accepted_request_message_id=message.id, accepted_request_sequencing_event_id=message.event_id
+    )
     reply = Message(id="accept", protocol_instance_id="u")
     reply.body.Pack(acceptance)
     await workflow.respond(task, messages=[reply])

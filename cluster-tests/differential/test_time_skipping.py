@@ -1,5 +1,7 @@
 """Scripted sequences for workflows that skip time on their own clocks."""
 
+import time
+
 import pytest
 
 from messages import HOUR, Workflow, command, complete, failure, schedule_activity, start_fields
@@ -23,10 +25,11 @@ async def configure(workflow, config):
     await workflow.call("UpdateWorkflowExecutionOptions", update_mask={"paths": ["time_skipping_config"]}, **options)
 
 
-async def inspect(workflow):
-    """Also records the hour of each event, counted from the first."""
-    times = [event.event_time.ToDatetime() for event in (await workflow.inspect()).history.events]
-    workflow.session.record("Hours", [round((time - times[0]) / HOUR) for time in times])
+async def inspect(workflow, label=""):
+    """Also records by how many hours each event is ahead of real time."""
+    events = (await workflow.inspect()).history.events
+    first, *later = [round((event.event_time.seconds - time.time()) / HOUR.seconds) for event in events]
+    workflow.session.record("Hours", {"first": first, "later": later}, label)
 
 
 @compared
@@ -68,7 +71,7 @@ async def test_children_and_successors_inherit_the_clock(s):
     await child.decide(timer(HOUR))
     await child.decide(complete())
     await parent.decide(command("continue_as_new_workflow_execution"))
-    await inspect(child)
+    await inspect(child, "child")
     await inspect(parent)
 
 

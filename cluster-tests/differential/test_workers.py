@@ -6,7 +6,6 @@ from datetime import timedelta
 import pytest
 from temporalio.api.nexusservices.workerservice.v1 import ExecuteCommandsRequest
 
-import compare
 from messages import Workflow, command, schedule_activity, start_fields
 from session import compared
 
@@ -71,7 +70,7 @@ async def test_commands_cancel_activities(s):
         commands = ExecuteCommandsRequest.FromString(start.payload.data).commands
         s.record("Commands", [each.cancel_activity.task_token == activity.task_token for each in commands])
         start.payload.ClearField("data")
-        s.transcript.append(compare.Step("PollNexusTaskQueue", "commands", compare.flatten_outcome(task)))
+        s.note("PollNexusTaskQueue", task, "commands")
         await s.call(
             "RespondNexusTaskCompleted", task_token=task.task_token, response={"start_operation": {"sync_success": {}}}
         )

@@ -50,7 +50,7 @@ pub(crate) fn complete(
     };
     let Some(timeouts) = timeouts.complete(run_timeout) else {
         return Err(format!(
-            "a valid StartToClose or ScheduleToCloseTimeout is not set on ScheduleActivityTaskCommand. \
+            "a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. \
              ActivityId={} ActivityType={activity_type}",
             command.activity_id
         ));
@@ -152,7 +152,7 @@ mod tests {
         let without = ScheduleActivityTaskCommandAttributes { start_to_close_timeout: None, ..command.clone() };
         assert_eq!(
             complete(&without, 0, "queue", &limits),
-            Err("a valid StartToClose or ScheduleToCloseTimeout is not set on ScheduleActivityTaskCommand. \
+            Err("a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. \
                  ActivityId=1 ActivityType=T"
                 .to_string())
         );

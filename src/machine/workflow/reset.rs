@@ -381,8 +381,6 @@ fn fail_workflow_task(
     };
     let failed = draft.add(new_run_id, Attributes::WorkflowTaskFailedEventAttributes(attributes));
     let head = &mut draft.run_mut(new_run_id).head;
-    head.workflow_task_problems = 0;
-    head.last_problem.clear();
     for info in head.request_ids.values_mut().filter(|i| i.event_type == EventType::WorkflowTaskFailed as i32) {
         info.event_id = failed;
     }

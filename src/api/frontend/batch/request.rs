@@ -167,12 +167,12 @@ fn check_activity_options(update: &BatchOperationUpdateActivityOptions) -> Resul
 pub fn operation_type(operation: &Operation) -> BatchOperationType {
     use BatchOperationType as T;
     match operation {
-        Operation::TerminationOperation(_) => T::Terminate,
-        Operation::SignalOperation(_) => T::Signal,
-        Operation::CancellationOperation(_) => T::Cancel,
-        Operation::DeletionOperation(_) => T::Delete,
-        Operation::ResetOperation(_) => T::Reset,
-        Operation::UpdateWorkflowOptionsOperation(_) => T::UpdateExecutionOptions,
+        Operation::TerminationOperation(_) => T::TerminateWorkflow,
+        Operation::SignalOperation(_) => T::SignalWorkflow,
+        Operation::CancellationOperation(_) => T::CancelWorkflow,
+        Operation::DeletionOperation(_) => T::DeleteWorkflow,
+        Operation::ResetOperation(_) => T::ResetWorkflow,
+        Operation::UpdateWorkflowOptionsOperation(_) => T::UpdateWorkflowExecutionOptions,
         Operation::UnpauseActivitiesOperation(_) => T::UnpauseActivity,
         Operation::ResetActivitiesOperation(_) => T::ResetActivity,
         Operation::UpdateActivityOptionsOperation(_) => T::UpdateActivityOptions,

@@ -139,12 +139,12 @@ pub fn state(status: i32) -> BatchOperationState {
 }
 
 const NAMES: [(BatchOperationType, &str); 15] = [
-    (BatchOperationType::Terminate, "terminate"),
-    (BatchOperationType::Cancel, "cancel"),
-    (BatchOperationType::Signal, "signal"),
-    (BatchOperationType::Delete, "delete"),
-    (BatchOperationType::Reset, "reset"),
-    (BatchOperationType::UpdateExecutionOptions, "update_options"),
+    (BatchOperationType::TerminateWorkflow, "terminate"),
+    (BatchOperationType::CancelWorkflow, "cancel"),
+    (BatchOperationType::SignalWorkflow, "signal"),
+    (BatchOperationType::DeleteWorkflow, "delete"),
+    (BatchOperationType::ResetWorkflow, "reset"),
+    (BatchOperationType::UpdateWorkflowExecutionOptions, "update_options"),
     (BatchOperationType::UnpauseActivity, "unpause_activities"),
     (BatchOperationType::UpdateActivityOptions, "update_activity_options"),
     (BatchOperationType::ResetActivity, "reset_activities"),
@@ -197,7 +197,7 @@ mod tests {
             }),
             ..DescribeWorkflowExecutionResponse::default()
         });
-        assert_eq!(description.operation_type(), BatchOperationType::Terminate);
+        assert_eq!(description.operation_type(), BatchOperationType::TerminateWorkflow);
         assert_eq!((description.identity.as_str(), description.reason.as_str()), ("me", "why not"));
         let counts = (
             description.total_operation_count,

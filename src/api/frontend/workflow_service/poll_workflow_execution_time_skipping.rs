@@ -65,6 +65,7 @@ fn outcome(state: &FastForwardState, id: &str, target: Option<Timestamp>) -> Opt
         None => failed("the requested fast_forward_id does not match the execution's current fast-forward"),
         Some(info) if info.target_time != target => failed("the fast-forward was reset"),
         Some(info) if info.has_completed => Some((FastForwardPollingResult::FastForwardCompleted, "")),
+        // The API also has `FastForwardIncomplete` for this, but the Go and Python SDKs recognize only this reason.
         Some(_) if !state.running && state.successor_run_id.is_empty() => {
             failed("the execution ended before the fast-forward completed")
         }
