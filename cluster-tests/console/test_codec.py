@@ -1,6 +1,10 @@
 """A codec server on another origin that authenticates users, over real HTTP so that the browser applies CORS."""
 
+import asyncio
+import contextlib
+import itertools
 import json
+import re
 import subprocess
 import threading
 import time
@@ -8,7 +12,12 @@ from base64 import b64decode, b64encode, urlsafe_b64encode
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from google.protobuf.json_format import ParseDict
 from playwright.sync_api import expect
+from temporalio.api.failure.v1 import Failure
+from temporalio.api.workflowservice import v1 as api
+from temporalio.client import Client
+from temporalio.service import RPCError
 
 from harness import PROGRAM, TIMEOUT
 from pages import button, fill, heading, link, payload, refused, region, start_workflow, submit
@@ -153,6 +162,43 @@ def test_cookies_are_sent_and_decoded_text_stays_in_the_browser(open_page, dev_s
     assert [body for body in sent if any(text in body for text in plain)] == []
     button(page, "Format as Markdown").click()
     expect(region(page, "User metadata").locator("strong")).to_have_text("hush")
+
+
+async def fail_tasks(server, attempts):
+    """Fails `attempts` workflow tasks with an encoded failure. With None, completes them and fails all queries."""
+    service = (await Client.connect(re.search(r"Server: +(\S+)", server.output())[1])).workflow_service
+    encoded = seal(payload({"message": "out of stock"}))
+    failure = ParseDict({"message": "Encoded failure", "encodedAttributes": encoded}, Failure())
+    poll = api.PollWorkflowTaskQueueRequest(namespace="default", task_queue={"name": "orders"})
+    with contextlib.suppress(RPCError):
+        for _ in range(attempts) if attempts else itertools.count():
+            task = await service.poll_workflow_task_queue(poll)
+            token = {"namespace": "default", "task_token": task.task_token}
+            if attempts:
+                failed = api.RespondWorkflowTaskFailedRequest(failure=failure, **token)
+                await service.respond_workflow_task_failed(failed)
+            elif task.HasField("query"):
+                result = {"completed_type": "QUERY_RESULT_TYPE_FAILED", "error_message": failure.message}
+                failed = api.RespondQueryTaskCompletedRequest(failure=failure, **result, **token)
+                await service.respond_query_task_completed(failed)
+            elif task.task_token:
+                await service.respond_workflow_task_completed(api.RespondWorkflowTaskCompletedRequest(**token))
+
+
+def test_encoded_failures_of_a_stuck_run_and_of_a_query_are_decoded(open_page, dev_server, codec):
+    codec.needs = ("Cookie", None)
+    server = dev_server(f"--ui-codec-endpoint={codec.url}")
+    work = lambda attempts: threading.Thread(target=asyncio.run, args=[fail_tasks(server, attempts)], daemon=True)
+    start_workflow(server.visitor(), "default", "stuck")
+    work(3).start()
+    page = open_page(url=server.url)
+    page.goto("/namespaces/default/attention")
+    expect(page.locator(".example")).to_have_text("stuck: out of stock")
+    run = page.locator(".example a").get_attribute("href")
+    work(None).start()
+    expect(page.locator(".example")).to_have_count(0)
+    page.goto(f"{run}/query?stack")
+    expect(region(page, "Response")).to_contain_text("out of stock")
 
 
 def test_a_token_is_sent_but_never_a_key(open_page, secured, codec):

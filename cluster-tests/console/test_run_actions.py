@@ -91,6 +91,21 @@ def test_a_paused_run_is_unpaused(open_page, dev_server):
     expect(page.locator(".page-name .badge")).to_have_text("Running")
 
 
+def test_pages_say_what_is_turned_off_or_soft_deleted(open_page, dev_server):
+    server = dev_server()
+    visitor, page = server.visitor(), open_page(url=server.url)
+    activity = {"activityId": "lost", "activityType": {"name": "mail"}, "taskQueue": {"name": "nobody"}}
+    request = {"namespace": "default", "requestId": "1", "startToCloseTimeout": "9s"}
+    assert visitor.rpc("StartActivityExecution", **activity, **request).status == 200
+    page.goto("/namespaces/default/attention")
+    button(page, "Terminate").click()
+    expect(page.get_by_role("dialog")).to_contain_text("turn on frontend.enableBatchOperationsForStandaloneActivities")
+    assert visitor.rpc("SoftDeleteNamespace", namespace="default").status == 200
+    for path in "", "/workflows", "/attention", "/task-queues", "/workflow-limits":
+        page.goto(f"/namespaces/default{path}")
+        expect(page.get_by_text("bristlecone cluster undelete default")).to_be_visible()
+
+
 def test_an_update_is_rejected_or_shows_its_result(page, client, queue, screenshot):
     handle = start(client, queue, ["wait"], ["sleep", 3600])
     open_run(page, handle)

@@ -121,17 +121,23 @@ fn check(args: Args) -> Report {
     if set.is_some() || has_token || !flag_problems.is_empty() {
         report.add(COMMAND_LINE.into(), flag_problems);
     }
+    let mut merged = flags.clone();
     for path in node_files {
         let (problems, named) = check_node_file(&path, &flags);
         report.add(path.display().to_string(), problems);
-        let settings = flags.clone().or(Settings::from_file(&path).unwrap_or_default());
-        check_files(&settings, &mut report);
+        merged = flags.clone().or(Settings::from_file(&path).unwrap_or_default());
+        check_files(&merged, &mut report);
         dynamic_files.extend(named.filter(|_| dynamic_config.is_none()));
     }
     dynamic_files.extend(dynamic_config);
     dynamic_files.dedup();
-    for path in dynamic_files {
-        report.add(path.display().to_string(), config::check_file(&path));
+    for path in &dynamic_files {
+        report.add(path.display().to_string(), config::check_file(path));
+    }
+    let given = merged.take_dynamic().0.into_iter().chain(set).flatten();
+    let given: Vec<Setting> = given.filter_map(|text| text.parse().ok()).collect();
+    if let Some(problem) = merged.fixed_memory_limit().and_then(|it| config::check_memory(&given, &dynamic_files, it)) {
+        report.problems.push(FileProblem { file: "memory-limit".into(), problem });
     }
     report
 }

@@ -86,14 +86,19 @@ pub(crate) fn permit(run: &Run) -> Option<Permit> {
         fairness_key: admission.fairness_key.clone(),
         workflow_type: admission.workflow_type.clone(),
         // A parent must be above the deepest lane, which may hold its children.
-        parent_at_depth: (!run.children.is_empty()).then(|| depth(run).min(DEPTH_MAX - 1)),
+        parent_at_depth: is_parent(run).then(|| depth(run).min(DEPTH_MAX - 1)),
     })
 }
 
-/// Returns the `Head::depth` of the run's children.
-pub(crate) fn depth_of_children(draft: &Draft<'_>, run: &Run) -> u32 {
+/// Records that the run starts a child, and returns the child's `Head::depth`.
+pub(crate) fn add_child(draft: &mut Draft<'_>, run_id: &str) -> u32 {
+    if !draft.ctx().has_feature(Feature::WorkflowLimits) {
+        return 0;
+    }
+    let run = draft.run_mut(run_id);
+    run.head.is_parent = true;
     let depth = depth(run).saturating_add(1);
-    if depth > DEPTH_IN_HISTORY && draft.ctx().has_feature(Feature::WorkflowLimits) { depth } else { 0 }
+    if depth > DEPTH_IN_HISTORY { depth } else { 0 }
 }
 
 /// Returns whether a new run with this type and priority must wait.
@@ -105,6 +110,7 @@ pub(crate) fn applies(draft: &Draft<'_>, workflow_type: Option<&WorkflowType>, p
 pub(crate) fn enroll(draft: &Draft<'_>, run: &mut Run, previous: Option<&Run>) {
     let previous = previous.filter(|it| it.started.first_execution_run_id == run.started.first_execution_run_id);
     run.head.depth = previous.map_or(0, |previous| previous.head.depth);
+    run.head.is_parent = previous.and_then(|it| draft.get(&it.id)).is_some_and(|it| it.head.is_parent);
     let Some(state) = state_of(draft, run) else { return };
     let continues = run.head.reset_start_time.is_some() || is_continued_as_new(run);
     let has_permit = previous.filter(|_| continues).and_then(permit).is_some_and(|held| {
@@ -152,8 +158,7 @@ pub(crate) fn count(mut draft: Draft<'_>, input: &CountWorkflow) -> Step {
     }
     draft.begin_transition(run_id);
     let run = draft.run_mut(run_id);
-    let has_tried = run.has_started_task() || run.head.next_workflow_task_attempt > 1;
-    let has_permit = held.is_some() || (!run.awaits_admission() && (has_tried || has_state(run)));
+    let has_permit = held.is_some() || (!run.awaits_admission() && has_begun(run));
     if has_permit {
         let fairness_key = held.map_or(state.fairness_key, |held| held.fairness_key);
         run.head.admission = Some(Box::new(Admission { has_permit, fairness_key, waited: waited(run), ..state }));
@@ -161,6 +166,15 @@ pub(crate) fn count(mut draft: Draft<'_>, input: &CountWorkflow) -> Step {
         wait(run, state);
     }
     draft.finish(answer(has_permit))
+}
+
+/// Makes a run wait if it has not begun, and a limit applies to its new fairness key.
+pub(crate) fn follow_priority(draft: &mut Draft<'_>, run_id: &str) {
+    let run = draft.run(run_id);
+    let is_unlimited = permit(run).is_none() && !run.awaits_admission();
+    if let Some(state) = state_of(draft, run).filter(|_| is_unlimited && !has_begun(run)) {
+        wait(draft.run_mut(run_id), state);
+    }
 }
 
 /// Cancels a waiting run that has nothing to clean up, without a worker. Call it at the end of a transition.
@@ -194,6 +208,16 @@ fn wait(run: &mut Run, state: Admission) {
 
 fn is_queued(run: &Run) -> bool {
     run.awaits_admission() && run.is_running() && !run.is_paused() && run.head.workflow_task.is_some()
+}
+
+/// Returns whether the workflow may have open descendants. It cannot know: they outlive a run or a child that abandons
+/// them, and the workflow may still wait for their signals.
+fn is_parent(run: &Run) -> bool {
+    run.head.is_parent || !run.children.is_empty()
+}
+
+fn has_begun(run: &Run) -> bool {
+    run.has_started_task() || run.head.next_workflow_task_attempt > 1 || has_state(run)
 }
 
 /// Returns whether the workflow's code has run, in this run or in the one that it continues.

@@ -341,7 +341,7 @@ async def test_runs_every_batch_operation_type(client, worker_client, name):
     executions = [WorkflowExecution(workflow_id=workflow_id) for workflow_id in [*ids[:2], f"{name}-none"]]
     signal = BatchOperationSignal(signal="hello", identity="me")
     done = await run_batch_successfully(client, f"{name}-signal", executions=executions, signal_operation=signal)
-    assert done.operation_type == BatchOperationType.BATCH_OPERATION_TYPE_SIGNAL
+    assert done.operation_type == BatchOperationType.BATCH_OPERATION_TYPE_SIGNAL_WORKFLOW
     assert (done.identity, done.reason) == ("me", "a test")
     assert (done.total_operation_count, done.complete_operation_count, done.failure_operation_count) == (3, 3, 0)
     for number, workflow_id in enumerate(ids):
@@ -403,6 +403,14 @@ async def test_runs_every_batch_operation_type(client, worker_client, name):
         start_batch(client, f"{name}-delete", visibility_query=query, deletion_operation=BatchOperationDeletion())
     )
     assert status in (RPCStatusCode.ALREADY_EXISTS, RPCStatusCode.RESOURCE_EXHAUSTED)
+
+
+async def test_a_workflow_is_not_taken_for_a_batch_job(client, name):
+    handle = await client.start_workflow("Idle", id=name, task_queue=name)
+    stop = StopBatchOperationRequest(namespace=client.namespace, job_id=name, reason="a mistake")
+    for call in client.workflow_service.stop_batch_operation(stop, retry=True), describe_batch(client, name):
+        assert await rpc_error(call) == (RPCStatusCode.NOT_FOUND, f"{name} is a workflow, and not a batch job")
+    assert (await handle.describe()).close_time is None
 
 
 async def test_stops_a_running_batch(client, name):

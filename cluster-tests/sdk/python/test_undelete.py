@@ -1,6 +1,7 @@
 """Restoring a namespace after a soft deletion, or during its deletion delay."""
 
 import asyncio
+import secrets
 import subprocess
 from datetime import datetime, timedelta, timezone
 
@@ -18,6 +19,7 @@ from temporalio.service import RPCStatusCode
 
 from conftest import NODES, PROGRAM, make_worker, rpc_error
 from test_operations import events_of, of_type, register, wait_for_namespace_removal
+from test_settings import server
 from workflows import Greeting
 
 
@@ -113,3 +115,20 @@ async def test_soft_deleted_namespace_can_be_undeleted_or_deleted(client, name):
     await (await Client.connect(NODES[1], namespace=name)).start_workflow("Idle", id=name, task_queue=name)
     assert not await undelete(name, "soft-delete")
     await wait_for_namespace_removal(client, 60, namespace=await delete(client, name, 0))
+
+
+async def test_the_admin_of_a_namespace_sees_and_undoes_its_soft_deletion(tmp_path):
+    (tmp_path / "key").write_text(root := secrets.token_hex(32))
+    async with server(flags=[f"--admin-key-file={tmp_path / 'key'}"]) as (client, _):
+
+        async def run(key, *arguments):
+            address = client.service_client.config.target_host
+            command = [PROGRAM, *arguments, f"--address={address}", f"--api-key={key}", "--tls=false"]
+            return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=30)
+
+        key = (await run(root, "auth", "key", "create", "team", "--role=admin", "--namespace=default")).stdout.strip()
+        (await run(key, "cluster", "soft-delete", "default")).check_returncode()
+        for command in "task-queue", "workflow-limit":
+            assert "SoftDeleted" in (await run(key, command, "list")).stderr
+        (await run(key, "cluster", "undelete", "default")).check_returncode()
+        (await run(key, "task-queue", "list")).check_returncode()

@@ -95,6 +95,30 @@ class Exports:
 
 
 @workflow.defn
+class Window(Gate):
+    """Abandons a child that will signal it, and waits for that signal in its next run."""
+
+    @workflow.run
+    async def run(self, is_first: bool):
+        if is_first:
+            abandon = workflow.ParentClosePolicy.ABANDON
+            await workflow.start_child_workflow(Item.run, id="item", parent_close_policy=abandon)
+            workflow.continue_as_new(False)
+        await self.wait()
+
+
+@workflow.defn
+class Item(Gate):
+    """Needs a permit for a child of its own after its parent has continued as new, and then signals the parent."""
+
+    @workflow.run
+    async def run(self):
+        await self.wait()
+        await workflow.execute_child_workflow(Tree.run, args=[[], 0])
+        await workflow.get_external_workflow_handle(workflow.info().parent.workflow_id).signal("end", "complete")
+
+
+@workflow.defn
 class Nap:
     @workflow.run
     async def run(self):
@@ -164,7 +188,7 @@ async def shop(client, name):
     request = messages.RegisterNamespaceRequest(namespace=name, workflow_execution_retention_period=retention)
     await client.workflow_service.register_namespace(request, retry=True)
     client = await Client.connect(NODES[1], namespace=name)
-    kinds = [Export, Report, Tree, OtherTree, Exports]
+    kinds = [Export, Report, Tree, OtherTree, Exports, Window, Item]
     async with Worker(client, task_queue=QUEUE, workflows=kinds, workflow_runner=UnsandboxedWorkflowRunner()):
         yield Shop(client)
 
@@ -286,6 +310,35 @@ async def test_parents_never_wait_for_the_permits_that_they_hold(shop):
     await shop.start("wide", kind="Tree", args=[["OtherTree", "Tree"], 2])
     await shop.start("crossed", kind="OtherTree", args=[["Tree", "OtherTree"], 1])
     await asyncio.gather(*[shop[id].result() for id in ("deep", "wide", "crossed")])
+
+
+async def test_a_parent_that_has_continued_as_new_does_not_block_its_descendants(shop):
+    await shop.set("--all-types", "--per-key=1")
+    await shop.start("window", kind="Window", args=[True], key="a")
+
+    async def has_continued():
+        return (await shop.client.count_workflows("ExecutionStatus = 'ContinuedAsNew'")).count == 1
+
+    await until(has_continued)
+    await shop.end("item")
+    await shop["window"].result()
+
+
+async def test_a_run_that_has_not_begun_waits_for_the_limit_of_its_new_fairness_key(shop):
+    await shop.set("--type=Export", "--key=full=0")
+    await shop.start("limited", key="full")
+    await shop.start("begun", key="free")
+    await shop.client.start_workflow("Export", id="unlimited", task_queue="unpolled")
+    assert await shop["begun"].query("state") == "begun"
+    for id, key in ("limited", "free"), ("begun", "full"), ("unlimited", "full"):
+        request = messages.UpdateWorkflowExecutionOptionsRequest(
+            namespace=shop.client.namespace,
+            workflow_execution={"workflow_id": id},
+            workflow_execution_options={"priority": {"fairness_key": key}},
+            update_mask={"paths": ["priority"]},
+        )
+        await shop.client.workflow_service.update_workflow_execution_options(request, retry=True)
+    await shop.expect("limited begun", "unlimited")
 
 
 async def test_children_wait_for_the_limit_of_their_type(shop):

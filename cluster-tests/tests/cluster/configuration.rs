@@ -77,5 +77,11 @@ async fn a_node_starts_with_warnings_and_validate_reports_them_all() {
         &write("good.yaml", "matching.rps: [{value: 5}]\n"),
     ]));
     assert_error(&validate(&[&write("broken.yaml", "a: [")]), "invalid");
+    let payloads = write("payloads.yaml", "limit.blobSize.error: [{value: 16777216, constraints: {namespace: a}}]");
+    assert_success(&validate(&[&payloads, "--memory-limit=1GiB"]));
+    for source in [payloads.as_str(), "--set=limit.blobSize.error=16777216"] {
+        let output = validate(&[source, "--memory-limit=512MiB"]);
+        assert!(!output.status.success() && stdout(&output).contains("needs a memory limit of 1024 MiB"));
+    }
     assert_error(&validate(&[]), "nothing to check");
 }

@@ -25,7 +25,7 @@ mod value;
 mod yaml;
 
 use std::collections::HashMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -481,6 +481,19 @@ pub fn check_file(path: &Path) -> Vec<Problem> {
         Ok(text) => file::parse(&text).problems,
         Err(error) => vec![Problem::new(Severity::Error, None, "", format!("cannot read the file: {error}"))],
     }
+}
+
+/// Returns the error for a node with `memory_limit` bytes whose `--set` values and files have too high a payload limit.
+/// It leaves other problems to [`set_all`] and [`check_file`].
+pub fn check_memory(set: &[Setting], files: &[PathBuf], memory_limit: usize) -> Option<Problem> {
+    let mut base = Settings::default();
+    set_all(&mut base, set);
+    let mut files: Vec<File> = files.iter().filter_map(|path| Some(file::parse(&read_file(path).ok()?))).collect();
+    if files.is_empty() {
+        files.push(File::default());
+    }
+    let error = files.iter().find_map(|file| build_snapshot(&base, file).check_memory(memory_limit).err())?;
+    Some(Problem::new(Severity::Error, None, "", error.to_string()))
 }
 
 /// Applies `file` on top of `base`. If entries have the same key and constraints, the first one wins.

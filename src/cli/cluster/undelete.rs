@@ -1,6 +1,11 @@
-//! `bristlecone cluster undelete`: restores a deleted namespace during its deletion delay.
+//! `bristlecone cluster undelete`: restores a soft-deleted namespace, or a deleted one during its deletion delay.
 
 use bristlecone_proto::admin::UndeleteNamespaceRequest;
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::operatorservice::v1::RestoreNamespaceRequest;
+use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
+use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use serde_json::json;
 
 use super::super::Outcome;
@@ -18,9 +23,20 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let Args { namespace, target } = args;
-    let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    let response = admin.undelete_namespace(UndeleteNamespaceRequest { namespace }).await.map_err(rpc_error)?;
-    let namespace = response.into_inner().namespace;
+    let channel = target.channel(REQUEST_TIMEOUT).await?;
+    let describe = DescribeNamespaceRequest { namespace: namespace.clone(), ..Default::default() };
+    let described = WorkflowServiceClient::new(channel.clone()).describe_namespace(describe).await;
+    let info = described.ok().and_then(|response| response.into_inner().namespace_info);
+    // The namespace's own admin may restore it after a soft deletion. The admin service needs the cluster's.
+    let namespace = if info.is_some_and(|info| info.state() == NamespaceState::SoftDeleted) {
+        let restore = RestoreNamespaceRequest { namespace: namespace.clone(), ..Default::default() };
+        OperatorServiceClient::new(channel).restore_namespace(restore).await.map_err(rpc_error)?;
+        namespace
+    } else {
+        let mut admin = target.connect(REQUEST_TIMEOUT).await?;
+        let response = admin.undelete_namespace(UndeleteNamespaceRequest { namespace }).await.map_err(rpc_error)?;
+        response.into_inner().namespace
+    };
     match target.output {
         Output::Json => print_json(&json!({ "namespace": namespace, "undeleted": true })),
         Output::Table => print_line(format_args!("namespace {namespace} was restored")),

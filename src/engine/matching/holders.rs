@@ -5,7 +5,7 @@
 //! four limits apply to it: those of all types and of its own type, each in total and for its fairness key.
 //!
 //! A parent may wait for its children, so a child must never wait for an ancestor's permit. The broker does not know
-//! who descends from whom. Instead, a holder that has open children does not count against the runs that have more
+//! who descends from whom. Instead, a holder that has started children does not count against the runs that have more
 //! ancestors than it has. So the deepest waiting run waits only for runs that depend on no waiting run.
 //!
 //! Where tickets and reports have an activity's fairness key, they have a run's *class*: its type, its key, and its
@@ -20,7 +20,7 @@ use bristlecone_storage::planted;
 
 use super::RUNNING_MAX;
 
-/// The rank of a run that has no open children. A parent's rank is its depth.
+/// The rank of a run that has started no children. A parent's rank is its depth.
 const CHILDLESS: u32 = u32::MAX;
 
 /// The holders of one namespace's permits.

@@ -418,6 +418,12 @@ impl Settings {
         TlsFlags { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version }.into_options()
     }
 
+    /// Returns `--memory-limit` in bytes, if it is valid and does not depend on the machine.
+    pub fn fixed_memory_limit(&self) -> Option<usize> {
+        let text = self.memory_limit.as_deref().filter(|text| !text.ends_with('%'))?;
+        usize::try_from(memory_bytes(text).ok()?).ok()
+    }
+
     /// Returns whether a data directory is set.
     pub fn has_data_dir(&self) -> bool {
         self.data_dir.is_some()

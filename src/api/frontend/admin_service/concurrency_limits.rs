@@ -17,10 +17,11 @@ use bristlecone_proto::admin::{
 };
 use bristlecone_proto::node::{ChangeConcurrencyLimit, DescribeLimits, QueueKey, meta_call};
 use bristlecone_proto::record::ConcurrencyLimit;
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use tokio::time::Instant;
 
-use super::super::{Result, check};
+use super::super::{Result, check, errors};
 use super::create_api_key::creator;
 use super::{Admin, STATUS_TIMEOUT};
 use crate::auth::Claims;
@@ -211,12 +212,19 @@ async fn queue_key(
 pub(super) async fn namespace_id(admin: &Admin, name: &str, caller: Option<&Claims>) -> Result<String> {
     let granted = caller.and_then(|claims| claims.namespace_ids.get(name));
     let look_up = || {
-        let id = admin.meta.view().namespace(name).filter(|entry| !entry.is_deleted())?.record.id.clone();
-        granted.is_none_or(|granted| *granted == id).then_some(id)
+        let view = admin.meta.view();
+        let entry = view.namespace(name).filter(|entry| granted.is_none_or(|granted| *granted == entry.record.id));
+        match entry.map(|entry| &entry.record).filter(|record| record.state() != NamespaceState::Deleted) {
+            Some(record) if record.state() == NamespaceState::SoftDeleted => {
+                Err(errors::namespace_in_wrong_state(record, &[NamespaceState::Registered]))
+            }
+            Some(record) => Ok(record.id.clone()),
+            None => Err(reply::namespace_not_found(name)),
+        }
     };
     // Limits can be inspected while the metadata has no quorum, but stale metadata must not cause a final error.
     let caught_up = admin.meta.catch_up().await;
-    look_up().ok_or_else(|| caught_up.err().unwrap_or_else(|| reply::namespace_not_found(name)))
+    look_up().map_err(|error| caught_up.err().unwrap_or(error))
 }
 
 /// Returns a record without limits that names the caller and the reason for a change.

@@ -1,12 +1,11 @@
 //! `StopBatchOperation` terminates a batch job. Executions that it has not reached are left unchanged.
 
 use bristlecone_machine::reply::invalid_argument;
-use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StopBatchOperationRequest, StopBatchOperationResponse, TerminateWorkflowExecutionRequest,
 };
 
-use super::terminate_workflow_execution;
+use super::{describe_batch_operation, terminate_workflow_execution};
 use crate::frontend::{Call, Frontend, Result, batch};
 
 pub async fn handle(
@@ -19,9 +18,10 @@ pub async fn handle(
         return Err(invalid_argument("Reason is not set on request."));
     }
     frontend.check_batches(&request.namespace)?;
+    let job = describe_batch_operation::workflow_of(&frontend, &call, &request.namespace, &request.job_id).await?;
     let terminate = TerminateWorkflowExecutionRequest {
         namespace: request.namespace,
-        workflow_execution: Some(WorkflowExecution { workflow_id: request.job_id, run_id: String::new() }),
+        workflow_execution: job.workflow_execution_info.and_then(|info| info.execution),
         reason: request.reason,
         identity: request.identity,
         ..TerminateWorkflowExecutionRequest::default()

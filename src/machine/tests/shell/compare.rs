@@ -120,6 +120,7 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         awaits_parent: false,
         admission: None,
         depth: 0,
+        is_parent: false,
         state_bytes: 0,
         reset_run_id: String::new(),
         reset_start_time: None,

@@ -61,6 +61,7 @@ pub(crate) fn send(
     initiated: StartChildWorkflowExecutionInitiatedEventAttributes,
     user_metadata: Option<UserMetadata>,
 ) {
+    let depth = admission::add_child(draft, run_id);
     let run = draft.run(run_id);
     let itself = WorkflowExecution { workflow_id: draft.id().encoded_id.clone(), run_id: run_id.into() };
     let target = EntityId {
@@ -76,7 +77,7 @@ pub(crate) fn send(
         request_id: ids::derived(draft.ctx(), run_id, initiated_event_id),
         priority: tasks::merge(run.head.priority.as_ref(), initiated.priority.as_ref()),
         inherited: inherit::for_child(draft, run, &initiated),
-        depth: admission::depth_of_children(draft, run),
+        depth,
         attributes: Some(initiated),
     };
     draft.send(run_id, target, input::Kind::StartChild(message.into()));

@@ -28,6 +28,11 @@ export function emptyState(title, ...children) {
 
 /** Returns the description of a failure, with a button if `retry` is given. */
 export function errorState(error, { retry, title } = {}) {
+  const { namespace } = error.details?.find(({ state }) => state === 'NAMESPACE_STATE_SOFT_DELETED') ?? {};
+  if (namespace) {
+    return emptyState('This namespace is soft-deleted', 'Its data is kept, and nothing runs until it is restored:',
+      h('code', null, `bristlecone cluster undelete ${namespace}`));
+  }
   return h('div', { class: 'state error', role: 'alert', key: 'error' },
     icon(error.code === Code.PERMISSION_DENIED ? 'lock' : 'error'),
     h('h2', null, title ?? ERROR_TITLES.get(error.code) ?? 'Something went wrong'),

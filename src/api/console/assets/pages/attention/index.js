@@ -3,15 +3,17 @@
 import { Code, denied, rpc } from '../../lib/api.js';
 import { h, replace } from '../../lib/dom.js';
 import { formatCount, quote, truncate } from '../../lib/format.js';
-import { payloadValue } from '../../lib/payloads.js';
+import { decodeLabels, payloadValue } from '../../lib/payloads.js';
 import { href, runHref } from '../../lib/router.js';
 import { button, card, emptyState, idText, live, pageHeader, table, time } from '../../lib/ui.js';
 import { ACTIONS, chooseAction, startAction } from '../batch/actions.js';
+import { attributesOfFailure } from '../run/events.js';
 import { STUCK, explain, reasonsOf, stuckBadge } from './causes.js';
 import { queuesWithoutWorker } from './no-worker.js';
 
 const SECTIONS = [
   ['tasks', 'Failing workflow tasks'], ['retries', 'Activities and Nexus operations'], ['workers', 'No worker'],
+  ['callbacks', 'Failing callbacks'],
 ];
 // `id` is the section of the console that lists them. Standalone Nexus operations have none.
 const WORKFLOWS = { id: 'workflows', count: 'CountWorkflowExecutions', nouns: ['workflow', 'workflows'] };
@@ -20,7 +22,7 @@ const ACTIVITIES = {
 };
 const OPERATIONS = { count: 'CountNexusOperationExecutions', nouns: ['standalone operation', 'standalone operations'] };
 /** Counting the runs behind a backlog reads their records, so a larger backlog is shown as its number of tasks. */
-const COUNTED_BACKLOG_MAX = 10_000;
+const COUNTED_BACKLOG_MAX = 1000;
 /** The number of groups in each section that show a failure. */
 const EXAMPLES_MAX = 5;
 const SCHEDULES_MAX = 20;
@@ -45,19 +47,22 @@ async function load(namespace, signal) {
     const reason = payloadValue(group.groupValues[0]);
     return { ...explain(reason), kind, count: Number(group.count), query: `${STUCK} = ${quote(reason)}` };
   });
-  const waiting = async (group, kind) => {
-    if (group.backlog <= COUNTED_BACKLOG_MAX) {
-      return { ...group, kind, count: Number((await count(kind, group.query)).count ?? 0) };
+  const waiting = async (group) => {
+    const { query, backlog, activityQueue } = group;
+    if (backlog <= COUNTED_BACKLOG_MAX) {
+      const counted = async (kind) => ({ ...group, kind, count: Number((await count(kind, query)).count ?? 0) });
+      return Promise.all((activityQueue ? [WORKFLOWS, ACTIVITIES] : [WORKFLOWS]).map(counted));
     }
-    const list = kind === WORKFLOWS ? 'ListWorkflowExecutions' : 'ListActivityExecutions';
-    const { executions } = await optional(list, { query: group.query, pageSize: 1 });
-    return { ...group, kind, count: executions ? group.backlog : 0, nouns: ['', `tasks of ${kind.nouns[1]}`] };
+    // Even a list of one reads the whole backlog, unless its kind of run is rare. So it is the last resort.
+    const has = async (list) => Boolean((await optional(list, { query, pageSize: 1 })).executions);
+    const hasActivities = activityQueue && await has('ListActivityExecutions');
+    const hasWorkflows = !hasActivities || await has('ListWorkflowExecutions');
+    return [hasWorkflows && WORKFLOWS, hasActivities && ACTIVITIES].filter(Boolean).map((kind, _, kinds) =>
+      ({ ...group, kind, count: backlog, nouns: ['', kinds.length > 1 ? `tasks, some of ${kind.nouns[1]}` : 'tasks'] }));
   };
   const withoutWorker = async () => {
     const { groups, isPartial } = await queuesWithoutWorker(namespace, signal);
-    const kinds = (group) => (group.activityQueue ? [WORKFLOWS, ACTIVITIES] : [WORKFLOWS]);
-    const counted = await Promise.all(groups.flatMap((group) => kinds(group).map((kind) => waiting(group, kind))));
-    return { groups: counted, isPartial };
+    return { groups: (await Promise.all(groups.map(waiting))).flat(), isPartial };
   };
   const [schedules, workers, ...others] = await Promise.all([
     optional('ListSchedules', { query: `${STUCK} IS NOT NULL`, maximumPageSize: SCHEDULES_MAX }),
@@ -79,7 +84,7 @@ function view(context, { groups, schedules, hasMoreQueues }, examples) {
   };
   const cards = [...SECTIONS.map(section), schedules.schedules && schedulesView(page, schedules)].filter(Boolean);
   return cards.length > 0 ? cards : emptyState('Nothing needs attention',
-    'No workflow task, activity or schedule keeps failing, and every waiting task has a worker.');
+    'No workflow task, activity, callback or schedule keeps failing, and every waiting task has a worker.');
 }
 
 function groupView(context, group, examples) {
@@ -126,16 +131,22 @@ function example({ params: { namespace }, signal }, group, key, examples) {
 async function loadExample(namespace, { query, cause, subject, section }, signal) {
   const call = (method, request) => rpc(method, { namespace, ...request }, { signal });
   const [{ execution }] = (await call('ListWorkflowExecutions', { query, pageSize: 1 })).executions;
+  const withMessage = async (failure) =>
+    failure && { ...execution, ...attributesOfFailure(await decodeLabels(failure, { namespace, signal })) };
   if (section === 'tasks') {
     const { history } = await call('GetWorkflowExecutionHistoryReverse', { execution, maximumPageSize: 10 });
     const failed = history.events.map((event) => event.workflowTaskFailedEventAttributes).find(Boolean);
-    return { ...execution, message: cause !== 'WorkflowTaskTimingOut' && failed?.failure?.message };
+    return withMessage(cause !== 'WorkflowTaskTimingOut' && failed?.failure);
   }
   const run = await call('DescribeWorkflowExecution', { execution });
+  if (section === 'callbacks') {
+    const failing = run.callbacks.find(({ state, attempt }) => attempt > 0 && !/SUCCEEDED|FAILED/.test(state));
+    return withMessage(failing?.lastAttemptFailure);
+  }
   const failures = cause.startsWith('Activity')
     ? run.pendingActivities.filter(({ activityType }) => activityType.name === subject).map((at) => at.lastFailure)
     : run.pendingNexusOperations.filter(({ endpoint }) => endpoint === subject).map((at) => at.lastAttemptFailure);
-  return { ...execution, message: failures.find(Boolean)?.message };
+  return withMessage(failures.find(Boolean));
 }
 
 function schedulesView(page, { schedules, nextPageToken }) {

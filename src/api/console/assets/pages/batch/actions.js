@@ -34,7 +34,8 @@ export const ACTIONS = {
   workflows: {
     retry: {
       label: 'Retry activities now', usesTypes: true,
-      text: 'Activities that wait for a retry start at once, and count their attempts from 1 again.',
+      text: 'Activities that wait for a retry start at once, and count their attempts from 1 again. ' +
+        'A running attempt, even a healthy one, is told at its next heartbeat to stop, and then starts again.',
       fields: (target, types) => [typeField(target, types)],
       operation: (values) => ['resetActivitiesOperation', { ...selector(values), keepPaused: true }],
     },
@@ -125,7 +126,14 @@ export async function startAction({ params: { namespace }, signal }, target, nam
   const action = ACTIONS[target.kind][name];
   const scope = scopeOf(target, action);
   const types = action.usesTypes && !target.activityType ? await activityTypes(namespace, target, scope, signal) : [];
+  const isOff = target.kind === 'activities' && await rpc('DescribeNamespace', { namespace }).then(
+    ({ namespaceInfo }) => !namespaceInfo.capabilities?.standaloneActivityBatchOperations, () => false);
   if (signal.aborted) return;
+  if (isOff) {
+    dialog({ title: 'These batch actions are off' }, h('p', null, 'Open each activity to act on it, or turn on ',
+      h('code', null, 'frontend.enableBatchOperationsForStandaloneActivities'), ' in the dynamic configuration.'));
+    return;
+  }
   const count = counter(namespace, target.kind, action, scope);
   const jobIds = requestIds();
   const submit = async ({ reason, ...values }) => {

@@ -4,8 +4,9 @@ import { Code, isAbort } from '../../lib/api.js';
 import { h, replace } from '../../lib/dom.js';
 import { truncate } from '../../lib/format.js';
 import { markdownView } from '../../lib/markdown.js';
-import { codeBlock, decodeValue, encodeInput } from '../../lib/payloads.js';
+import { codeBlock, decodeLabels, decodeValue, encodeInput } from '../../lib/payloads.js';
 import { button, card, emptyState, errorText, field, loadingState, notice, poll, time } from '../../lib/ui.js';
+import { attributesOfFailure } from './events.js';
 import { payloads } from './values.js';
 
 const STACK_TRACE = '__stack_trace';
@@ -94,7 +95,9 @@ async function resultView(run, type, input) {
   } catch (error) {
     if (isAbort(error)) return null;
     const hint = error.code === Code.DEADLINE_EXCEEDED && h('p', null, 'A query needs a running worker.');
-    return notice('danger', h('p', null, errorText(error)), hint);
+    const failure = error.details?.find((detail) => detail.failure?.encodedAttributes)?.failure;
+    const reason = failure ? attributesOfFailure(await decodeLabels(failure, { namespace: run.namespace })) : error;
+    return notice('danger', h('p', null, errorText(reason)), hint);
   }
 }
 
