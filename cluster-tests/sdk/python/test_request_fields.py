@@ -20,6 +20,7 @@ from temporalio.api.workflowservice.v1 import (
     RespondWorkflowTaskCompletedRequest,
     StartWorkflowExecutionRequest,
     UpdateNamespaceRequest,
+    UpdateNamespaceRequest,
     UpdateTaskQueueConfigRequest,
 )
 from temporalio.client import Client
@@ -158,11 +159,19 @@ async def test_newer_fields_reach_no_row_before_the_upgrade_is_finalized(name, t
 
             limit = UpdateTaskQueueConfigRequest(namespace="default", task_queue=name)
             limit.update_queue_concurrency_limit.SetInParent()
+            data = {"bristlecone.retention.failed": "90d"}
+            retention = UpdateNamespaceRequest(namespace="default", update_info={"data": data})
             for call in [
                 client.workflow_service.update_task_queue_config(limit, retry=True),
                 client.operator_service.soft_delete_namespace(SoftDeleteNamespaceRequest(namespace="default")),
+                client.workflow_service.update_namespace(retention, retry=True),
+                client.count_workflows("BristleconeStuck IS NOT NULL"),
             ]:
                 status, message = await rpc_error(call)
                 assert status == RPCStatusCode.FAILED_PRECONDITION and "needs feature level 3" in message
+            for command in ["task-queue list", "workflow-limit set --all-types --max 1"]:
+                command = [PROGRAM, *command.split(), "--namespace=default", f"--address={address}"]
+                refused = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=60)
+                assert refused.returncode != 0 and b"needs feature level 3" in refused.stderr
         finally:
             process.kill()

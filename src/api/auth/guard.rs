@@ -281,8 +281,12 @@ impl Caller {
 
     /// Asks the authorizer about `method`, which has the same service and permission as this call. Records nothing.
     pub async fn decide(&self, method: &str, namespace: &str) -> Decision {
-        let (Some(authorizer), Some(permission)) = (&self.guard.authorizer, self.method.requirement.permission())
-        else {
+        self.decide_with(self.method.requirement, method, namespace).await
+    }
+
+    /// Like [`Self::decide`], for a request that needs more than its method's requirement.
+    pub async fn decide_with(&self, requirement: Requirement, method: &str, namespace: &str) -> Decision {
+        let (Some(authorizer), Some(permission)) = (&self.guard.authorizer, requirement.permission()) else {
             return Decision::Allow;
         };
         let target = CallTarget { service: self.method.service, method, namespace, permission };

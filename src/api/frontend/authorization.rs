@@ -12,7 +12,7 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Principal;
 
 use super::{Frontend, Result, errors};
-use crate::auth::{Caller, Decision, TargetIds};
+use crate::auth::{Caller, Decision, Requirement, TargetIds};
 
 /// The namespaces that a request acts on. The RPC table derives them; see `rpcs/targets.rs`.
 #[derive(Debug, Default)]
@@ -23,6 +23,8 @@ pub struct Target<'a> {
     pub id: Option<String>,
     /// The namespaces that workflow commands name, each with the RPC that has the same effect as its command.
     pub commands: BTreeSet<(&'a str, &'static str)>,
+    /// The task queue whose concurrency limit the request changes.
+    pub limited_queue: Option<&'a str>,
     /// The ids to record for an audited call.
     pub audit_ids: TargetIds,
 }
@@ -53,7 +55,7 @@ impl Confinement {
 /// - `UNAVAILABLE` or `RESOURCE_EXHAUSTED`: the node could not confirm which namespace has the id, or could not
 ///   write the audit record.
 pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Target<'_>) -> Result<()> {
-    let Target { name, id, commands, audit_ids } = target;
+    let Target { name, id, commands, limited_queue, audit_ids } = target;
     let given = name.unwrap_or_default();
     caller.confirm().await?;
     if !given.is_empty() || id.is_none() {
@@ -68,6 +70,9 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
         if let Decision::Deny(reason) = caller.decide(rpc, other).await {
             return Err(caller.deny(other, &format!("a command targets another namespace: {reason}")).into());
         }
+    }
+    if let Some(queue) = limited_queue {
+        authorize_limit(frontend, caller, &own, queue).await?;
     }
     caller.begin(&own, audit_ids).await?;
     if name.is_some() && frontend.guard().is_enforcing() {
@@ -85,6 +90,22 @@ pub(super) fn principal(frontend: &Frontend, caller: &Caller, namespace: Option<
     let claims = caller.claims()?;
     let is_enabled = frontend.settings_of(namespace?).protocol.principals;
     is_enabled.then(|| Box::new(Principal { r#type: claims.method.into(), name: claims.subject.clone() }))
+}
+
+/// Keeps an application from lifting a concurrency limit that an admin has set.
+async fn authorize_limit(frontend: &Frontend, caller: &Caller, namespace: &str, queue: &str) -> Result<()> {
+    if caller.decide_with(Requirement::NamespaceAdmin, caller.method().name, namespace).await == Decision::Allow {
+        return Ok(());
+    }
+    frontend.catch_up_unadmitted().await?;
+    let view = frontend.meta();
+    let limit = view.namespace(namespace).and_then(|entry| view.concurrency_limits().get(&entry.record.id, queue));
+    if limit.is_some_and(|limit| limit.queue_max.is_some() && !limit.is_writable) {
+        return Err(caller
+            .deny(namespace, "an admin set this concurrency limit, so changing it needs that role")
+            .into());
+    }
+    Ok(())
 }
 
 /// Authorizes the call in the namespace with this id, and returns its name. The call is already `authorized` in one

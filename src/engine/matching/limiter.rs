@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::admission;
-use bristlecone_proto::node::{CountPermits, KeyStatus, PermitReport, QueueKey, TaskKind, Throttle, Ticket};
+use bristlecone_proto::node::{CountPermits, KeyStatus, PermitReport, QueueKey, Throttle, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Ballot, ConcurrencyLimit, LimitOwner};
 use bristlecone_storage::planted;
@@ -113,8 +113,8 @@ impl LimitedQueue {
 
     /// Returns the key that matching uses for the queue.
     pub fn key(&self) -> QueueKey {
-        let kind = if self.name == admission::QUEUE { TaskKind::Admission } else { TaskKind::Activity };
-        QueueKey { namespace_id: self.namespace_id.clone(), name: self.name.clone(), kind: kind.into() }
+        let kind = crate::metadata::concurrency::limited_kind(&self.name).into();
+        QueueKey { namespace_id: self.namespace_id.clone(), name: self.name.clone(), kind }
     }
 }
 

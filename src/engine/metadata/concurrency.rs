@@ -43,8 +43,7 @@ impl ConcurrencyLimits {
 
     /// Returns the limit that applies to a queue. Only activity queues and admission queues have one.
     pub fn of_queue(&self, queue: &QueueKey) -> Option<&Arc<ConcurrencyLimit>> {
-        let kind = if queue.name == admission::QUEUE { TaskKind::Admission } else { TaskKind::Activity };
-        self.get(&queue.namespace_id, &queue.name).filter(|_| queue.kind() == kind)
+        self.get(&queue.namespace_id, &queue.name).filter(|_| queue.kind() == limited_kind(&queue.name))
     }
 
     /// Returns the record with a namespace's limits on running workflows.
@@ -81,6 +80,11 @@ impl ConcurrencyLimits {
         }
         namespaces.retain(|_, queues| !queues.is_empty());
     }
+}
+
+/// Returns the kind of the queue that a limit with this queue name applies to.
+pub(crate) fn limited_kind(name: &str) -> TaskKind {
+    if name == admission::QUEUE { TaskKind::Admission } else { TaskKind::Activity }
 }
 
 /// Applies a change, and returns the queue's limit after it. A change that is already in effect writes nothing.
@@ -137,8 +141,8 @@ pub(super) fn update_queue_max(
         return Ok(None);
     }
     let queue_max = update.concurrency_limit.map(|limit| limit.concurrent_tasks.unsigned_abs());
-    let set =
-        ConcurrencyLimit { queue_max, updated_by: identity.to_owned(), reason: update.reason, ..Default::default() };
+    let (updated_by, reason) = (identity.to_owned(), update.reason);
+    let set = ConcurrencyLimit { queue_max, updated_by, reason, is_writable: true, ..Default::default() };
     let (queue, unset_queue_max) = (Some(queue.clone()), queue_max.is_none());
     let requested = ChangeConcurrencyLimit { queue, set: Some(set), unset_queue_max, ..Default::default() };
     Ok(change(view, rows, requested, now)?.as_ref().and_then(for_api))
@@ -167,6 +171,9 @@ pub(super) fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, namespa
 
 fn changed(mut limit: ConcurrencyLimit, change: ChangeConcurrencyLimit) -> ConcurrencyLimit {
     let (set, all) = (change.set.unwrap_or_default(), change.unset_all);
+    if set.queue_max.is_some() {
+        limit.is_writable = set.is_writable;
+    }
     limit.queue_max = set.queue_max.or(limit.queue_max).filter(|_| !all && !change.unset_queue_max);
     limit.key_default_max =
         set.key_default_max.or(limit.key_default_max).filter(|_| !all && !change.unset_key_default_max);

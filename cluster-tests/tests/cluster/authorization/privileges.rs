@@ -7,12 +7,13 @@ use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::*;
 use bristlecone_proto::temporal::api::common::v1::callback::Variant;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, Callback, callback};
-use bristlecone_proto::temporal::api::enums::v1::{CommandType, EventType, NamespaceState};
+use bristlecone_proto::temporal::api::enums::v1::{CommandType, EventType, NamespaceState, TaskQueueType};
 use bristlecone_proto::temporal::api::namespace::v1::UpdateNamespaceInfo;
 use bristlecone_proto::temporal::api::nexus::v1 as nexus;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Worker;
 use bristlecone_proto::temporal::api::nexus::v1::start_operation_response::Async;
 use bristlecone_proto::temporal::api::operatorservice::v1::CreateNexusEndpointRequest;
+use bristlecone_proto::temporal::api::taskqueue::v1::ConcurrencyLimit;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 
 use super::namespaces::{complete, events, history, workflow_task};
@@ -208,6 +209,32 @@ async fn a_protected_namespace_cannot_be_deleted_by_an_update() {
     let deleted = UpdateNamespaceInfo { state: NamespaceState::Deleted.into(), ..Default::default() };
     let update = message!(UpdateNamespaceRequest { namespace: SHOP, update_info: deleted });
     assert_eq!(secured.client(1, "owner", &["shop:admin"]).code(&update).await, Code::FailedPrecondition);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_changes_its_own_concurrency_limit_but_not_an_admins() {
+    let secured = started("limit", 1, &[]).await;
+    let [writer, admin] = ["shop:write", "shop:admin"].map(|role| secured.client(1, "caller", &[role]));
+    let change = |max: Option<i32>| UpdateTaskQueueConfigRequest {
+        namespace: SHOP.into(),
+        task_queue: "exports".into(),
+        task_queue_type: TaskQueueType::Activity.into(),
+        update_queue_concurrency_limit: Some(update_task_queue_config_request::ConcurrencyLimitUpdate {
+            concurrency_limit: max.map(|concurrent_tasks| ConcurrencyLimit { concurrent_tasks }),
+            reason: String::new(),
+        }),
+        ..Default::default()
+    };
+    assert_success(&secured.cli("task-queue limit set --namespace shop --task-queue exports --per-key 2"));
+    for max in [Some(5), Some(50)] {
+        assert_eq!(writer.code(&change(max)).await, Code::Ok);
+    }
+    assert_success(&secured.cli("task-queue limit set --namespace shop --task-queue exports --max 5"));
+    for max in [Some(50), None] {
+        assert!(writer.denied(&change(max)).await.contains("an admin set this"));
+    }
+    assert_eq!(admin.code(&change(None)).await, Code::Ok);
+    assert_eq!(writer.code(&change(Some(50))).await, Code::Ok);
 }
 
 async fn wait_for_event(client: &Client, namespace: &str, workflow_id: &str, wanted: EventType) {

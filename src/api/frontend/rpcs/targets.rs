@@ -68,11 +68,12 @@ pub(super) fn namespace_id<'a>(id: &str, _: &Tokens) -> Target<'a> {
     Target { audit_ids: id.iter().map(|id| ("namespace_id", id.clone())).collect(), id, ..Target::default() }
 }
 
-/// Has a change of a concurrency limit recorded, as the admin service does.
+/// A change of a concurrency limit is recorded, as in the admin service, and may need the admin role.
 pub(super) fn queue_config<'a>(request: &'a UpdateTaskQueueConfigRequest, _: &Tokens) -> Target<'a> {
     let Some(update) = &request.update_queue_concurrency_limit else { return Target::default() };
     let limit = update.concurrency_limit.map_or_else(|| "null".into(), |limit| limit.concurrent_tasks.to_string());
-    audited([("task_queue", request.task_queue.clone()), ("queue_max", limit)])
+    let audited = audited([("task_queue", request.task_queue.clone()), ("queue_max", limit)]);
+    Target { limited_queue: Some(&request.task_queue), ..audited }
 }
 
 pub(super) fn added_attributes<'a>(request: &'a AddSearchAttributesRequest, _: &Tokens) -> Target<'a> {

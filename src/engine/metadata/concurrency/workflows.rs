@@ -26,11 +26,7 @@ pub(super) fn change(
     change: ChangeConcurrencyLimit,
     now: UnixNanos,
 ) -> Result<Option<ConcurrencyLimit>, Rejection> {
-    if !view.has_feature(Feature::WorkflowLimits) {
-        let level = Feature::WorkflowLimits.level();
-        let text = format!("workflow limits need feature level {level}; finalize the upgrade first");
-        return Err(reply::failed_precondition(text));
-    }
+    view.require(Feature::WorkflowLimits, "a workflow limit")?;
     let known = view.concurrency_limits().of_workflows(namespace_id);
     let mut record = known.cloned().unwrap_or_default();
     let next = now.unsigned_abs().max(record.version.max(record.generation) + 1);
