@@ -79,7 +79,8 @@ class Cluster:
             "join-token-file": self.certs / "join-token",
             "archival-uri": f"file://{self.directory}/archive",
             "set": "history.archivalProcessorArchiveDelay=100ms,"
-            "frontend.enableBatchOperationsForStandaloneActivities=true",
+            "frontend.enableBatchOperationsForStandaloneActivities=true,"
+            'component.callbacks.allowedAddresses=[{"Pattern":"127.0.0.1:*","AllowInsecure":true}]',
         }
 
     def environment(self, n):

@@ -5,9 +5,11 @@ import base64
 import json
 import os
 import re
+import threading
 import time
 from collections import Counter
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from playwright.sync_api import expect
@@ -131,6 +133,7 @@ def choose(page, opener, action):
     button(page.get_by_role("dialog"), action).click()
 
 
+@pytest.mark.timeout(600 + RUNS // 10)
 def test_fifty_runs_stuck_for_three_reasons_are_found_and_fixed(cluster, client, page, screenshot):
     namespace = cluster.create_namespace("shop")
     outages.add(namespace)
@@ -383,6 +386,55 @@ def test_a_version_without_workers_has_a_group_without_the_runs_of_other_version
         page.route("**/ListTaskQueues", lambda route, _, listed=listed: route.fulfill(json=listed))
         page.goto(f"/namespaces/{namespace}/attention")
         expect(page.get_by_text(text)).to_be_visible()
+
+
+def test_a_queue_whose_workers_are_too_busy_to_poll_has_no_group(cluster, page):
+    namespace = cluster.create_namespace("busy")
+    now = datetime.now(UTC)
+    busy = {"status": "WORKER_STATUS_RUNNING", "workflowTaskSlotsInfo": {"currentUsedSlots": 5}}
+    workers = {
+        "busy": {},
+        "dead": {"heartbeatTime": (now - HOUR).isoformat()},
+        "stopping": {"status": "WORKER_STATUS_SHUTTING_DOWN"},
+        "versioned": {"deploymentVersion": {"deploymentName": "shop", "buildId": "1"}},
+        "activities": {"workflowTaskSlotsInfo": {}, "activityTaskSlotsInfo": {"currentUsedSlots": 5}},
+    }
+    for name, fields in workers.items():
+        start_workflow(cluster, namespace, name, queue=name)
+        heartbeat = busy | {"workerInstanceKey": name, "taskQueue": name, "heartbeatTime": now.isoformat()} | fields
+        cluster.rpc("RecordWorkerHeartbeat", namespace=namespace, workerHeartbeat=[heartbeat])
+
+    page.goto(f"/namespaces/{namespace}/attention")
+    expect(page.locator(".groups h3 code")).to_have_text(sorted(workers.keys() - {"busy"}))
+    go_to(page, "Workflows")
+    link(page, "busy").first.click()
+    expect(page.get_by_text("have no free slot")).to_be_visible()
+
+
+def test_a_closed_run_has_a_group_while_its_callback_fails(cluster, page, screenshot):
+    namespace = cluster.create_namespace("hooks")
+    is_down = True
+
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            self.send_response(503 if is_down else 200)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        origin = f"http://127.0.0.1:{server.server_port}"
+        start_workflow(cluster, namespace, "order", completionCallbacks=[{"nexus": {"url": f"{origin}/done"}}])
+        cluster.rpc("TerminateWorkflowExecution", namespace=namespace, workflowExecution={"workflowId": "order"})
+        eventually(lambda: groups(cluster, namespace) == {f"CallbackFailing:{origin}": 1}, "three failures")
+        page.goto(f"/namespaces/{namespace}/attention")
+        expect(group(page, origin).locator(".example")).to_contain_text("order")
+        screenshot("attention-callbacks")
+        link(page, "1 workflow").click()
+        expect(rows(page)).to_contain_text(["Callback failing"])
+        is_down = False
+        eventually(lambda: groups(cluster, namespace) == {}, "the delivery")
+        server.shutdown()
 
 
 @pytest.mark.full

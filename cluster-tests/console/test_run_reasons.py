@@ -29,10 +29,10 @@ def activity(state="SCHEDULED", **fields):
     return common | {"state": f"PENDING_ACTIVITY_STATE_{state}"} | fields
 
 
-def queued(queue, limit=None, info=None, **fields):
+def queued(queue, limit=None, info=None, listed=None, **fields):
     """Returns a run with one activity that is ready, on a queue with this description and concurrency limit."""
     key = "activity:" + fields.get("activityOptions", {}).get("taskQueue", {}).get("name", "q")
-    facts = {"queues": {key: queue}, "limits": {key: {"queue": limit}}}
+    facts = {"queues": {key: queue}, "listed": {key: listed}, "limits": {key: {"queue": limit}}}
     return run(info=info, facts=facts, pendingActivities=[activity(**fields)])
 
 
@@ -101,6 +101,7 @@ CASES = {
     "failing task without a worker": (task({}, 2, {"failure": FAILURE}), "task-failing: ", "no-worker: "),
     "queue not described": (queued(None), DISPATCH),
     "poller lingers": (queued({"pollers": [poller(-200)]}), "no worker is polling task queue [q]; the last poll"),
+    "workers busy": (queued({}, listed={"versions": {"": {"pollers": 1}}}), "task queue [q] have no free slot"),
     "workers silent": (queued({"pollers": [poller(-40)]}), "busy-workers: Activity [pay] cannot start"),
     "backlog": (queued(POLLED | {"stats": {"approximateBacklogCount": "1200"}}), "backlog of about 1,200 tasks"),
     "rate limit": (

@@ -37,7 +37,7 @@ use crate::entity::calls::{self, CallKey, CallKind};
 use crate::entity::draft::Draft;
 use crate::entity::{Run, ids};
 use crate::time::timestamp;
-use crate::{Step, reply};
+use crate::{Step, reply, stuck};
 
 pub(crate) use attach::{Subject, attach_to_close, attach_to_update, check, check_room, check_room_for_update};
 pub(crate) use describe::{describe, describe_workflow};
@@ -90,6 +90,10 @@ pub(crate) fn attempted(mut draft: Draft<'_>, input: &CallbackAttempted) -> Step
         Some(message) if input.retryable => {
             let (state, backoff) = (due.call.unwrap_or_default(), draft.ctx().limits.callbacks.backoff());
             due.call = Some(calls::retried(&mut draft, &state, failure(message, false), backoff));
+            // The end of the step updates the reasons why a changed run is stuck.
+            if due.call.as_ref().is_some_and(stuck::is_failing) && draft.get(&input.run_id).is_some() {
+                draft.begin_quietly(&input.run_id);
+            }
             draft.due_callbacks_mut().put(key, due);
         }
         error => {

@@ -3,7 +3,8 @@
 //! # Contract
 //! A reason is a cause, followed for most causes by a colon and a subject, as in `ActivityFailing:Charge`. A run stores
 //! its reasons in its head, so that its visibility record can be derived without a look at its pending operations. A
-//! step examines only the operations that it changed, and writes nothing for a run that is not stuck.
+//! step examines only the operations that it changed, and writes nothing for a run that is not stuck. A closed run can
+//! be stuck too, on a callback.
 //!
 //! A run that waits for a worker has no reason here, because no step of the run notices that. Queries find it by its
 //! task rows.
@@ -13,12 +14,13 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::record::{Activity, NexusOperation, ScheduleHead};
+use bristlecone_proto::record::{Activity, CallState, Callback, NexusOperation, ScheduleHead};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::ApplicationErrorCategory;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 
 use crate::entity::Run;
+use crate::entity::rows::Rows;
 use crate::payload;
 use crate::time::{SECOND, nanos};
 
@@ -27,6 +29,7 @@ pub const ATTRIBUTE: &str = "BristleconeStuck";
 /// How a schedule's notes begin after its pause-on-failure policy has paused it.
 pub(crate) const PAUSED_BY_FAILURE: &str = "paused due to workflow";
 
+const CALLBACK_FAILING: &str = "CallbackFailing:";
 /// The number of consecutive failures from which something is stuck.
 const FAILURES_MIN: i32 = 3;
 /// An attempt that has sent heartbeats for this long has got past whatever ended the earlier ones.
@@ -36,33 +39,49 @@ const REASONS_MAX: usize = 8;
 /// Failures of a workflow task that say nothing about the workflow's code or its workers.
 const HARMLESS_CAUSES: [&str; 4] = ["UnhandledCommand", "ResetWorkflow", "FailoverCloseCommand", "ForceCloseCommand"];
 
-/// Brings the run's stored reasons up to date at the end of a step. `old_status` is its status before the step.
-pub(crate) fn update(run: &mut Run, old_status: i32) {
+/// Brings the run's stored reasons up to date at the end of a step. `old_status` is its status before the step, and
+/// `callbacks` is the result of [`of_callbacks`].
+pub(crate) fn update(run: &mut Run, old_status: i32, callbacks: BTreeSet<String>) {
     let stored = &run.head.stuck;
     // A run that got stuck before the cluster had this feature has no reasons yet.
     let differs = |before: Option<String>, now: Option<String>| before != now || (now.is_some() && stored.is_empty());
     let of_task = of_workflow_task(run);
     let may_differ = run.head.status != old_status
+        || !callbacks.iter().eq(stored.iter().filter(|reason| reason.starts_with(CALLBACK_FAILING)))
         || of_task.as_ref() != stored.first().filter(|first| is_of_workflow_task(first))
         || run.activities.changes().any(|(_, old, new)| differs(old.and_then(of_activity), new.and_then(of_activity)))
         || run.nexus_operations.changes().any(|(_, old, new)| differs(old.and_then(of_call), new.and_then(of_call)));
     if may_differ {
-        run.head.stuck = of_run(run);
+        run.head.stuck = of_run(run, callbacks);
     }
 }
 
 /// Returns the reasons why a run is stuck, with that of its workflow task first. A paused run has none, because an
 /// operator has already dealt with it. Neither has an internal workflow, which lists do not show.
-pub(crate) fn of_run(run: &Run) -> Vec<String> {
+pub(crate) fn of_run(run: &Run, callbacks: BTreeSet<String>) -> Vec<String> {
     let attributes = run.fields.search_attributes.as_ref();
     let is_internal = attributes.is_some_and(|all| all.indexed_fields.contains_key("TemporalNamespaceDivision"));
-    if !run.is_running() || run.is_paused() || is_internal {
+    if run.is_paused() || is_internal {
         return Vec::new();
+    }
+    if !run.is_running() {
+        return callbacks.into_iter().take(REASONS_MAX).collect();
     }
     let activities = run.activities.iter().filter_map(|(_, activity)| of_activity(activity));
     let calls = run.nexus_operations.iter().filter_map(|(_, operation)| of_call(operation));
-    let others: BTreeSet<String> = activities.chain(calls).collect();
+    let others: BTreeSet<String> = activities.chain(calls).chain(callbacks).collect();
     of_workflow_task(run).into_iter().chain(others).take(REASONS_MAX).collect()
+}
+
+/// Returns the reasons that a run has because of its entity's due callbacks.
+pub(crate) fn of_callbacks(due: &Rows<(String, i64), Callback>, run_id: &str) -> BTreeSet<String> {
+    let failing = due.iter().filter(|((owner, _), row)| owner == run_id && row.call.as_ref().is_some_and(is_failing));
+    failing.map(|(_, row)| format!("{CALLBACK_FAILING}{}", row.destination)).collect()
+}
+
+/// Returns whether a call has failed often enough to make its run stuck, and is being retried.
+pub(crate) fn is_failing(call: &CallState) -> bool {
+    call.due.is_some() && call.attempt >= FAILURES_MIN
 }
 
 /// Returns the reasons why a schedule is stuck. One that an operator has paused has none.
@@ -128,6 +147,5 @@ fn of_activity(activity: &Activity) -> Option<String> {
 fn of_call(operation: &NexusOperation) -> Option<String> {
     let cancel = operation.cancellation.as_ref().and_then(|cancellation| cancellation.call.as_ref());
     let mut calls = operation.start.iter().chain(cancel);
-    let is_failing = calls.any(|call| call.due.is_some() && call.attempt >= FAILURES_MIN);
-    is_failing.then(|| format!("NexusOperationFailing:{}", operation.endpoint))
+    calls.any(is_failing).then(|| format!("NexusOperationFailing:{}", operation.endpoint))
 }

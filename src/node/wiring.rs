@@ -185,8 +185,8 @@ fn clients(config: &NodeConfig, env: &Env, base: &Foundation, meta: Meta, read_f
         env.tasks.clone(),
     );
     let visibility = Arc::new(VisibilityClient::new(router.clone(), store.clone(), memory.clone()));
-    let namespace_data = Arc::new(NamespaceData::new(router.clone(), store.clone(), queues.clone()));
     let workers = Arc::new(WorkerRegistry::new(router.clone(), queues.clone(), memory.workers.clone()));
+    let namespace_data = Arc::new(NamespaceData::new(router.clone(), store.clone(), queues.clone(), workers.clone()));
     let archive_locations = Arc::new(ArchiveLocations::new(
         config.archival.clone(),
         config.data_dir.as_deref(),
@@ -281,7 +281,7 @@ fn shard_context(
 
 fn frontend(env: &Env, base: &Foundation, clients: &Clients, test_clock: Option<Arc<TestClock>>) -> Frontend {
     Frontend::new(Backends {
-        workflows: WorkflowClient::new(clients.router.clone(), clients.history.clone()),
+        workflows: WorkflowClient::new(clients.router.clone(), clients.history.clone(), env.tasks.clone()),
         router: clients.router.clone(),
         history: clients.history.clone(),
         dispatcher: clients.dispatcher.clone(),

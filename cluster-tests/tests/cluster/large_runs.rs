@@ -23,9 +23,11 @@ use bristlecone_proto::temporal::api::update::v1 as update;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bytes::Bytes;
 use prost::Name;
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::assert_success;
 use super::isolation::{accepted, complete, patient, poll_activity, poll_workflow, schedule_activity, start};
 
 macro_rules! call {
@@ -36,6 +38,8 @@ macro_rules! call {
 use call;
 
 const MEMORY_LIMIT_BYTES: u64 = 512 << 20;
+/// Part of the error for a reset that outlasts its call.
+const CONTINUES: &str = "continues by itself";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_run_terminated_for_its_size_is_reset_before_the_upgrade_is_finalized() {
@@ -59,7 +63,7 @@ async fn a_run_terminated_for_its_size_is_reset_before_the_upgrade_is_finalized(
 /// In the full form, the run has a million events, and other workflows must not be delayed by 250 ms.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
-    let (nodes, events, per_task) = if is_full() { (3, 1_000_000, 500) } else { (1, 6_000, 1_500) };
+    let (nodes, events, per_task) = if is_full() { (3, 1_000_000, 5_000) } else { (1, 6_000, 1_500) };
     let (mut cluster, metrics_port) = (Cluster::unstarted("long-run", nodes), free_port());
     let uri = archival::shared_directory(&mut cluster);
     archival::configure(&mut cluster, &uri);
@@ -76,13 +80,14 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
     complete(&api, NAMESPACE, task.task_token, Vec::new()).await;
     api.signal("w", "late", &(), "late").await.expect("signaled");
 
-    let is_done = AtomicBool::new(false);
+    let (is_done, address) = (AtomicBool::new(false), cluster.address(1));
     let work = async {
-        // Each attempt is too short for the whole reset.
-        let attempt = Duration::from_millis(if is_full() { 2_000 } else { 500 });
-        let hasty = api.clone().with_timeouts(attempt, Duration::from_secs(600));
-        let run_id = reset(&hasty, "w", "", point, "reset").await.expect("reset");
-        assert_eq!(reset(&api, "w", "", point, "reset").await.expect("repeated"), run_id);
+        // The CLI waits for ten seconds, which may be too short for a million events.
+        let (began, arguments) = (Instant::now(), format!("workflow reset -w w --event-id {point} --reason test"));
+        let cli = spawn_blocking(move || archival::temporal(&address, &arguments)).await.expect("run");
+        assert!(cli.status.success() || String::from_utf8_lossy(&cli.stderr).contains(CONTINUES), "{cli:?}");
+        let run_id = next_run(&api, &base).await;
+        println!("reset in {:?}", began.elapsed());
         assert_eq!(api.count("WorkflowId = 'w'").await.expect("counted"), 2);
         let activity = poll_activity(&api, NAMESPACE, "activities").await;
         assert_eq!(activity.workflow_execution, Some(execution("w", &run_id)));
@@ -138,6 +143,46 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
         let staged = scrape::metric(metrics_port, "staged_events{namespace=\"default\"}").await;
         assert_eq!(staged, Some((point + 1) as f64), "no chunk is staged twice");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_staged_reset_outlasts_its_call_is_shared_by_requests_and_takes_over_a_permit() {
+    let (cluster, api) = cluster("slow-reset", 1, &["--set=bristlecone.resetChunkEvents=1"]).await;
+    assert_success(&cluster.command(1, "workflow-limit", &["set", "-n", NAMESPACE, "--all-types", "--max", "1"]));
+    let base = start(&api, NAMESPACE, "w", "q").await.expect("started");
+    let task = poll_workflow(&api, NAMESPACE, "q").await;
+    let task = continue_task(&api, task.task_token, vec![marker(1); 1_500]).await.expect("completed");
+    let point = task.started_event_id + 1;
+    complete(&api, NAMESPACE, task.task_token, Vec::new()).await;
+    api.signal("w", "late", &(), "late").await.expect("signaled");
+    start(&api, NAMESPACE, "waiting", "q").await.expect("started");
+
+    let mut timeout = Duration::from_millis(20);
+    let error = loop {
+        let hasty = api.clone().with_timeouts(timeout, Duration::ZERO);
+        match reset(&hasty, "w", "", point, "first").await.expect_err("the call is too short") {
+            error if error.message().contains(CONTINUES) => break error,
+            error => assert!(matches!(error.code(), Code::DeadlineExceeded | Code::Cancelled), "{error}"),
+        }
+        timeout = timeout.mul_f32(1.2);
+    };
+    let first = next_run(&api, &base).await;
+    assert!(error.code() == Code::DeadlineExceeded && error.message().ends_with(&first), "{error}");
+    assert_eq!(reset(&api, "w", "", point, "first").await.expect("repeated"), first);
+
+    let (one, other) = tokio::join!(reset(&api, "w", "", point, "one"), reset(&api, "w", "", point, "other"));
+    let second = one.expect("reset");
+    assert_eq!(other.expect("reset"), second);
+    assert_eq!(api.count("WorkflowId = 'w'").await.expect("counted"), 3);
+    assert_eq!(signal_names(&api.history("w", &second).await.expect("read")), ["late"]);
+
+    let task = poll_workflow(&api, NAMESPACE, "q").await;
+    assert_eq!(task.workflow_execution, Some(execution("w", &second)));
+    assert_eq!(api.count("TemporalWaitsForLimit = true AND WorkflowId = 'waiting'").await.expect("counted"), 1);
+    let end = CommandAttributes::CompleteWorkflowExecutionCommandAttributes(Default::default());
+    complete(&api, NAMESPACE, task.task_token, vec![command(CommandType::CompleteWorkflowExecution, end)]).await;
+    let admitted = poll_workflow(&api, NAMESPACE, "q").await.workflow_execution.unwrap_or_default();
+    assert_eq!(admitted.workflow_id, "waiting");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -229,6 +274,15 @@ async fn reset(api: &Api, workflow_id: &str, run_id: &str, point: i64, request_i
         ..Default::default()
     };
     Ok(call!(api, reset_workflow_execution, request)?.run_id)
+}
+
+/// Waits until another run than `run_id` is the current one, and returns its id.
+async fn next_run(api: &Api, run_id: &str) -> String {
+    until("the reset", Duration::from_secs(600), || async {
+        let current = api.describe("w").await.expect("described").execution.unwrap_or_default().run_id;
+        if current == run_id { Err(()) } else { Ok(current) }
+    })
+    .await
 }
 
 /// Completes a workflow task, and returns the next one.

@@ -72,7 +72,7 @@ impl Frontend {
     /// [`Router::for_batch_job`].
     pub fn for_batch_job(&self, job_run_id: &str) -> Self {
         let router = self.router().for_batch_job(job_run_id);
-        let workflows = WorkflowClient::new(router.clone(), self.history().clone());
+        let workflows = self.workflows().with_router(router.clone());
         Self::new(Backends { router, workflows, ..self.backends().clone() })
     }
 

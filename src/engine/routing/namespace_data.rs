@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::reply::code;
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 use super::errors::{unavailable, unexpected_response};
 use super::fan_out::{divide, fan_out, owned_slots};
 use super::task_queues::LISTS_MAX;
-use super::{LocalStore, Result, Router};
+use super::{LocalStore, Result, Router, WorkerRegistry};
 use crate::loader;
 use crate::matching::Queues;
 use crate::metadata::slots;
@@ -30,13 +31,14 @@ pub struct NamespaceData {
     pub(super) router: Router,
     pub(super) store: LocalStore,
     pub(super) queues: Queues,
+    pub(super) workers: Arc<WorkerRegistry>,
     pub(super) queue_lists: Semaphore,
 }
 
 impl NamespaceData {
     /// Creates a client that reads the shards led by this node from `store`.
-    pub fn new(router: Router, store: LocalStore, queues: Queues) -> Self {
-        Self { router, store, queues, queue_lists: Semaphore::new(LISTS_MAX) }
+    pub fn new(router: Router, store: LocalStore, queues: Queues, workers: Arc<WorkerRegistry>) -> Self {
+        Self { router, store, queues, workers, queue_lists: Semaphore::new(LISTS_MAX) }
     }
 
     /// Fences every shard. After this returns, no shard will ever again use metadata from before this call; see

@@ -4,49 +4,104 @@
 //! A reset that fits into one chunk is one input. For a larger one, the new run is staged chunk by chunk and then
 //! published (`src/machine/entity/staging.rs`). All progress is stored in the entity, and is identified by what the
 //! reset copies. So the same request continues an interrupted reset, on any node and even with another request id.
-//! Nothing continues after the call has ended.
+//!
+//! Clients give up after ten seconds or so. If a call is about to time out, its node finishes the reset in the
+//! [`Background`]. Requests that have worked on the same staged run all end with that run, whichever publishes it.
 
 mod reader;
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
 use bristlecone_base::memory;
-use bristlecone_machine::Limits;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::Feature;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{
-    EntityId, Input, Origin, Reapply, Reply, Reset, Stage, StageProgress, StagedRun, input,
+    EntityId, HistoryHead, Input, Origin, Reapply, Reply, Reset, Stage, StageProgress, StagedRun, input,
 };
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
-use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
+};
 use bristlecone_storage::planted;
-use bristlecone_storage::runtime::compute;
+use bristlecone_storage::runtime::{Tasks, compute};
+use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use self::reader::{Chunk, ChunkSize, Reader};
-use super::errors::unavailable;
+use super::errors::{deadline_exceeded, unavailable};
 use super::router::Ask;
 use super::{HistoryClient, Result, Router};
 
 /// Maximum number of attempts at a reset. One fails if a history has outrun it, or if its staged run is gone.
 const ATTEMPTS_MAX: u32 = 10;
+/// Staging stops at most this long before the deadline, so that the caller learns what becomes of the reset.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
+/// Maximum number of resets in a node's background. Others progress only while a call waits.
+const BACKGROUND_RESETS_MAX: usize = 8;
+/// A reset in the background gets this many rounds, each of which ends with a transient failure or its timeout.
+const ROUNDS_MAX: u32 = 100;
+const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
+const ROUND_PAUSE: Duration = Duration::from_secs(1);
 
-/// One call's work on a reset.
-pub(super) struct Resetter<'a> {
-    pub router: &'a Router,
-    pub history: &'a HistoryClient,
-    pub entity: &'a EntityId,
+/// The resets that a node finishes after their calls have timed out. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct Background {
+    tasks: Tasks,
+    /// The ids of their staged runs.
+    runs: Arc<Mutex<BTreeSet<String>>>,
+}
+
+/// The work on one reset.
+pub(super) struct Resetter {
+    pub router: Router,
+    pub history: HistoryClient,
+    pub entity: EntityId,
     /// The input, without histories.
     pub reset: Reset,
     /// The origin of the input that makes the reset take effect.
     pub origin: Option<Origin>,
-    pub limits: &'a Limits,
+    pub chunk_events: usize,
     pub deadline: Instant,
+    /// Names the staged run, once there is one.
+    pub staged: Option<Stage>,
 }
 
-impl Resetter<'_> {
+impl Background {
+    pub fn new(tasks: Tasks) -> Self {
+        Self { tasks, runs: Arc::default() }
+    }
+
+    /// Like [`Resetter::run`], but takes over a staged reset that times out.
+    pub async fn run(&self, mut resetter: Resetter) -> Result<Reply> {
+        let outcome = resetter.run().await;
+        let is_late = outcome.as_ref().is_err_and(|rejection| rejection.code == code::DEADLINE_EXCEEDED);
+        let Some(run_id) = resetter.staged.as_ref().filter(|_| is_late).map(|it| it.run_id.clone()) else {
+            return outcome;
+        };
+        let mut runs = self.runs.lock();
+        if runs.len() < BACKGROUND_RESETS_MAX && runs.insert(run_id.clone()) {
+            let (runs, run_id) = (Arc::clone(&self.runs), run_id.clone());
+            self.tasks.spawn(async move {
+                resetter.finish().await;
+                runs.lock().remove(&run_id);
+            });
+        }
+        let message = if runs.contains(&run_id) {
+            format!("the reset takes longer than this call, and continues by itself; its new run will be {run_id}")
+        } else {
+            "the reset takes longer than this call; repeat it, and it continues where it has stopped".into()
+        };
+        Err(reply::plain(code::DEADLINE_EXCEEDED, message))
+    }
+}
+
+impl Resetter {
     /// Returns the entity's reply to the reset, or the error that kept it from replying.
-    pub async fn run(self) -> Result<Reply> {
+    pub async fn run(&mut self) -> Result<Reply> {
         // The reader charges what it holds at each moment, whereas a call is charged for all that it has ever read.
         memory::within(None, async {
             for _ in 0..ATTEMPTS_MAX {
@@ -60,11 +115,29 @@ impl Resetter<'_> {
         .await
     }
 
-    async fn attempt(&self) -> Result<Reply> {
+    /// Continues a staged reset that nobody waits for.
+    async fn finish(mut self) {
+        for round in 1..=ROUNDS_MAX {
+            self.deadline = Instant::now() + ROUND_TIMEOUT;
+            let Err(rejection) = self.run().await else { return };
+            if !reply::is_transient(&rejection) || self.staged.is_none() || round == ROUNDS_MAX {
+                let (namespace, workflow_id) = (self.entity.namespace.as_str(), self.entity.encoded_id.as_str());
+                tracing::warn!(namespace, workflow_id, reason = rejection.message, "reset failed after its call ended");
+                return;
+            }
+            sleep(ROUND_PAUSE).await;
+        }
+    }
+
+    async fn attempt(&mut self) -> Result<Reply> {
+        let (history, entity) = (self.history.clone(), self.entity.clone());
         let request = self.reset.request.clone().unwrap_or_default();
         let can_stage = self.router.meta().has_feature(Feature::LargeRuns);
-        let size = if can_stage { ChunkSize::of(self.limits.chunk_events_max) } else { ChunkSize::WHOLE };
-        let mut reader = Reader::open(self.history, self.entity, &request, size, self.deadline).await?;
+        let size = if can_stage { ChunkSize::of(self.chunk_events) } else { ChunkSize::WHOLE };
+        let mut reader = Reader::open(&history, &entity, &request, size, self.deadline).await?;
+        if let Some(staged) = self.staged.clone() {
+            return self.in_stages(&request, reader, staged).await;
+        }
         let chunk = reader.read().await?;
         if reader.is_at_end() {
             let runs = compute(|| chunk.into_histories(reader.base_run_id()));
@@ -82,27 +155,52 @@ impl Resetter<'_> {
                 "The events that the reset must copy and reapply are too large until the upgrade is finalized.",
             ));
         }
-        self.in_stages(&request, reader).await
+        let source_run_id = reader.base_run_id().to_string();
+        // The base run may not stay the current one.
+        if let Some(execution) = self.reset.request.as_mut().and_then(|it| it.workflow_execution.as_mut()) {
+            execution.run_id.clone_from(&source_run_id);
+        }
+        let begin = Stage { source: source(&request, &source_run_id), source_run_id, ..Stage::default() };
+        let staged = Stage { run_id: self.router.call(&entity, begin.clone(), self.deadline).await?.run_id, ..begin };
+        self.staged = Some(staged.clone());
+        self.in_stages(&request, reader, staged).await
     }
 
-    async fn in_stages(&self, request: &ResetWorkflowExecutionRequest, mut reader: Reader<'_>) -> Result<Reply> {
-        let source_run_id = reader.base_run_id().to_string();
-        let begin = Stage { source: source(request, &source_run_id), source_run_id, ..Stage::default() };
-        let mut progress = self.router.call(self.entity, begin.clone(), self.deadline).await?;
-        let staged = Stage { run_id: progress.run_id.clone(), ..begin };
-        match self.stage_and_publish(request, &mut reader, &staged, &mut progress).await {
-            Err(mut rejection) if reply::is_transient(&rejection) => {
-                let at = progress.cursor.map_or(1, |cursor| cursor.event_id);
-                rejection.message +=
-                    &format!("; the reset has reached event {at}, and continues there if it is repeated");
-                Err(rejection)
-            }
-            Err(rejection) if rejection.code != code::ABORTED => {
+    async fn in_stages(
+        &mut self,
+        request: &ResetWorkflowExecutionRequest,
+        mut reader: Reader<'_>,
+        staged: Stage,
+    ) -> Result<Reply> {
+        // No chunk has this number, so the input only asks for the progress.
+        let progress = self.router.call(&self.entity, Stage { chunk: u64::MAX, ..staged.clone() }, self.deadline).await;
+        let progress = match progress {
+            Err(rejection) if rejection.code == code::ABORTED => return self.outcome_of(staged.run_id).await,
+            progress => progress?,
+        };
+        let until = self.deadline - RESPONSE_MARGIN.min(self.deadline.saturating_duration_since(Instant::now()) / 4);
+        let outcome = timeout_at(until, self.stage_and_publish(request, &mut reader, &staged, progress)).await;
+        match outcome.unwrap_or_else(|_| Err(deadline_exceeded())) {
+            Err(rejection) if !reply::is_transient(&rejection) && rejection.code != code::ABORTED => {
                 // If this fails too, the staged run expires.
-                drop(self.router.call(self.entity, Stage { discard: true, ..staged }, self.deadline).await);
+                drop(self.router.call(&self.entity, Stage { discard: true, ..staged }, self.deadline).await);
                 Err(rejection)
             }
             outcome => outcome,
+        }
+    }
+
+    /// Finds out whether a run that is no longer staged has been published.
+    async fn outcome_of(&mut self, run_id: String) -> Result<Reply> {
+        let execution = WorkflowExecution { workflow_id: self.entity.encoded_id.clone(), run_id: run_id.clone() };
+        let head = HistoryHead { execution: Some(execution), ..HistoryHead::default() };
+        match self.history.history_end(&self.entity, head, None, self.deadline).await {
+            Ok(_) => Ok(Reply { kind: Some(ReplyKind::Reset(ResetWorkflowExecutionResponse { run_id })) }),
+            Err(rejection) if rejection.code == code::NOT_FOUND => {
+                self.staged = None;
+                Err(unavailable("the reset had stalled, and was discarded; retry"))
+            }
+            Err(rejection) => Err(rejection),
         }
     }
 
@@ -111,7 +209,7 @@ impl Resetter<'_> {
         request: &ResetWorkflowExecutionRequest,
         reader: &mut Reader<'_>,
         staged: &Stage,
-        progress: &mut StageProgress,
+        mut progress: StageProgress,
     ) -> Result<Reply> {
         // Another call may be staging the same run, so only the entity knows where to continue.
         reader.seek(progress.cursor.as_ref()).await?;
@@ -128,7 +226,7 @@ impl Resetter<'_> {
             let stage =
                 Stage { chunk: progress.chunks, cursor: cursor.clone(), batches: copied, reapply, ..staged.clone() };
             reader.release();
-            *progress = self.router.call(self.entity, stage, self.deadline).await?;
+            progress = self.router.call(&self.entity, stage, self.deadline).await?;
             if progress.cursor == cursor {
                 ends.extend(end);
             } else {
@@ -143,20 +241,19 @@ impl Resetter<'_> {
 
     async fn send(&self, reset: Reset) -> Result<Reply> {
         let input = Input { kind: Some(input::Kind::Reset(reset)), origin: self.origin.clone() };
-        match self.router.ask(self.entity, Ask::Input(Box::new(input)), self.deadline).await? {
+        match self.router.ask(&self.entity, Ask::Input(Box::new(input)), self.deadline).await? {
             Reply { kind: Some(ReplyKind::Rejected(rejection)) } => Err(rejection),
             reply => Ok(reply),
         }
     }
 }
 
-/// Hashes the parts of a request that determine the staged events.
+/// Hashes the parts of a request that determine the new run.
 fn source(request: &ResetWorkflowExecutionRequest, base_run_id: &str) -> u64 {
     let relevant = ResetWorkflowExecutionRequest {
         workflow_execution: Some(WorkflowExecution { workflow_id: String::new(), run_id: base_run_id.into() }),
         request_id: String::new(),
         identity: String::new(),
-        post_reset_operations: Vec::new(),
         ..request.clone()
     };
     xxhash_rust::xxh3::xxh3_64(&relevant.encode_to_vec())

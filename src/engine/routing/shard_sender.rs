@@ -57,10 +57,17 @@ impl ShardSender {
 
     async fn deliver_input(&self, entity: &EntityId, input: Input, deadline: Instant) -> Result<Reply> {
         if let Some(input::Kind::Reset(reset)) = &input.kind {
-            let settings = self.dispatcher.dynamic().global();
-            let (router, history, limits) = (&self.router, &self.history, &settings.core);
-            let (reset, origin) = (reset.clone(), input.origin.clone());
-            return match Box::pin(Resetter { router, history, entity, reset, origin, limits, deadline }.run()).await {
+            let mut resetter = Resetter {
+                router: self.router.clone(),
+                history: self.history.clone(),
+                entity: entity.clone(),
+                reset: reset.clone(),
+                origin: input.origin.clone(),
+                chunk_events: self.dispatcher.dynamic().for_namespace(&entity.namespace).core.chunk_events_max,
+                deadline,
+                staged: None,
+            };
+            return match Box::pin(async move { resetter.run().await }).await {
                 Err(rejection) if !reply::is_transient(&rejection) => Ok(reply::rejected(rejection)),
                 outcome => outcome,
             };

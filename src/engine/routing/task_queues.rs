@@ -4,10 +4,11 @@
 //! A page has every selected queue that has a waiting task or a recent poller, or else the call fails. Tasks are
 //! counted by the shards that own them, which are asked until each slot is covered once. Brokers contribute only the
 //! pollers, because they forget queues when they move or run out of room. Nexus tasks come from the nodes on which they
-//! wait.
+//! wait. A worker without a free slot does not poll, so it is known only from its heartbeats.
 //!
 //! A page begins after a name, so its position stays valid across splits and failovers.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -15,7 +16,11 @@ use bristlecone_machine::time::{UnixNanos, nanos};
 use bristlecone_proto::Feature;
 use bristlecone_proto::entity::SlotRange;
 use bristlecone_proto::node::listed_queue::State;
-use bristlecone_proto::node::{ListShardQueues, ListedQueue, QueuePage, QueueSelection, request, response};
+use bristlecone_proto::node::{
+    ListShardQueues, ListedQueue, QueueLoad, QueuePage, QueueSelection, TaskKind, request, response,
+};
+use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
+use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::Slot;
 use futures::future::join_all;
@@ -39,6 +44,8 @@ const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
 const BROKER_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A queue whose oldest task has waited for this many nanoseconds is behind.
 const BEHIND: UnixNanos = 60_000_000_000;
+/// A worker's heartbeat counts for this many nanoseconds. SDKs send one every minute, with the time of their own clock.
+const HEARTBEAT_VALIDITY: UnixNanos = 150_000_000_000;
 
 impl NamespaceData {
     /// Returns a page of task queues, and the selection of the next page unless this is the last.
@@ -63,6 +70,11 @@ impl NamespaceData {
         fan_out(parts, SHARDS_AT_ONCE, |asked| self.queues_of_shard(asked, &selection, deadline), take).await?;
         self.queues_of_brokers(&selection, deadline).await?.into_iter().for_each(|page| listing.merge(page));
         let (QueuePage { mut queues, has_more, .. }, now) = (listing.into_page(), self.queues.wall());
+        if queues.iter().flat_map(|queue| queue.versions.values()).any(is_unserved) {
+            // Without memory for the heartbeats, the list is still right about tasks and polls.
+            let heartbeats = self.workers.heartbeats(&selection.namespace_id).await.unwrap_or_default();
+            add_busy_workers(&mut queues, &heartbeats, now);
+        }
         for queue in &mut queues {
             summarize(queue, now);
         }
@@ -147,10 +159,45 @@ impl NamespaceData {
     }
 }
 
+fn is_unserved(load: &QueueLoad) -> bool {
+    load.backlog_count > 0 && load.pollers == 0
+}
+
+/// Counts the workers that run tasks of a version as its pollers, if it has no others. `queues` are in a page's order.
+fn add_busy_workers(queues: &mut [ListedQueue], heartbeats: &[WorkerHeartbeat], now: UnixNanos) {
+    let is_alive = |worker: &&WorkerHeartbeat| {
+        let age = now.saturating_sub(worker.heartbeat_time.as_ref().map_or(0, nanos));
+        worker.status() == WorkerStatus::Running && age < HEARTBEAT_VALIDITY
+    };
+    let mut busy = BTreeMap::<(usize, String), u32>::new();
+    for worker in heartbeats.iter().filter(is_alive) {
+        let version = worker.deployment_version.as_ref().filter(|version| !version.deployment_name.is_empty());
+        let version = version.map_or(String::new(), |it| format!("{}:{}", it.deployment_name, it.build_id));
+        for (kind, slots) in [
+            (TaskKind::Workflow, &worker.workflow_task_slots_info),
+            (TaskKind::Activity, &worker.activity_task_slots_info),
+            (TaskKind::Nexus, &worker.nexus_task_slots_info),
+        ] {
+            let key = (&worker.task_queue, i32::from(kind));
+            if slots.as_ref().is_some_and(|slots| slots.current_used_slots > 0)
+                && let Ok(at) = queues.binary_search_by(|queue| (&queue.name, queue.kind).cmp(&key))
+            {
+                *busy.entry((at, version.clone())).or_default() += 1;
+            }
+        }
+    }
+    for ((at, version), workers) in busy {
+        let load = queues.get_mut(at).and_then(|queue| queue.versions.get_mut(&version));
+        if let Some(load) = load.filter(|load| is_unserved(load)) {
+            load.pollers = workers;
+        }
+    }
+}
+
 /// Sets the total and the state of a queue from its versions.
 fn summarize(queue: &mut ListedQueue, now: UnixNanos) {
     let total = sum_of_loads(queue.versions.values());
-    queue.set_state(if queue.versions.values().any(|load| load.backlog_count > 0 && load.pollers == 0) {
+    queue.set_state(if queue.versions.values().any(is_unserved) {
         State::NoWorker
     } else if total.oldest_task_time.is_some_and(|oldest| now.saturating_sub(nanos(&oldest)) >= BEHIND) {
         State::Behind

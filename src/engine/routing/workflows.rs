@@ -12,10 +12,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse, UpdateWorkflowExecutionRequest,
     UpdateWorkflowExecutionResponse, execute_multi_operation_response,
 };
+use bristlecone_storage::runtime::Tasks;
 use tokio::time::Instant;
 
 use super::requests::typed_reply;
-use super::reset::Resetter;
+use super::reset::{Background, Resetter};
 use super::{HistoryClient, Result, Router};
 
 /// Updates and resets workflows. Cheap to clone.
@@ -23,12 +24,19 @@ use super::{HistoryClient, Result, Router};
 pub struct WorkflowClient {
     router: Router,
     history: HistoryClient,
+    resets: Background,
 }
 
 impl WorkflowClient {
     /// Creates a client that sends its inputs through `router`.
-    pub fn new(router: Router, history: HistoryClient) -> Self {
-        Self { router, history }
+    pub fn new(router: Router, history: HistoryClient, tasks: Tasks) -> Self {
+        Self { router, history, resets: Background::new(tasks) }
+    }
+
+    /// Returns a client that sends its inputs through another router of the same node.
+    #[must_use]
+    pub fn with_router(&self, router: Router) -> Self {
+        Self { router, ..self.clone() }
     }
 
     /// Sends an update, and waits until it reaches the requested stage or the long poll expires. The update id must be
@@ -115,8 +123,8 @@ impl WorkflowClient {
         }
     }
 
-    /// Resets a workflow, in as many steps as the size of its histories requires. A repeated request continues where an
-    /// interrupted one has stopped.
+    /// Resets a workflow, in as many steps as the size of its histories requires. If that outlasts the deadline, the
+    /// reset continues in the background. A repeated request continues where an interrupted one has stopped.
     ///
     /// # Errors
     /// Fails as [`Router::call`] does, or with `UNAVAILABLE` if the history outruns each of ten attempts. Below feature
@@ -128,10 +136,17 @@ impl WorkflowClient {
         limits: &Limits,
         deadline: Instant,
     ) -> Result<ResetWorkflowExecutionResponse> {
-        let reset = Reset { request: Some(request), ..Reset::default() };
-        let (router, history, origin) = (&self.router, &self.history, self.router.origin());
-        let resetter = Resetter { router, history, entity, reset, origin, limits, deadline };
-        typed_reply::<Reset>(Box::pin(resetter.run()).await?)
+        let resetter = Resetter {
+            router: self.router.clone(),
+            history: self.history.clone(),
+            entity: entity.clone(),
+            reset: Reset { request: Some(request), ..Reset::default() },
+            origin: self.router.origin(),
+            chunk_events: limits.chunk_events_max,
+            deadline,
+            staged: None,
+        };
+        typed_reply::<Reset>(Box::pin(self.resets.run(resetter)).await?)
     }
 }
 

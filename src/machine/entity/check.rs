@@ -26,7 +26,7 @@ pub struct Violation(pub String);
 pub fn check(entity: &Entity) -> Result<(), Violation> {
     let current = entity.record.as_ref().map_or("", |record| &record.current_run_id);
     for run in entity.runs.values() {
-        check_run(run).map_err(|text| Violation(format!("run {}: {text}", run.id)))?;
+        check_run(entity, run).map_err(|text| Violation(format!("run {}: {text}", run.id)))?;
         if run.is_running() && run.id != current {
             return Err(Violation(format!("run {} is open and not the current one", run.id)));
         }
@@ -62,7 +62,7 @@ fn check_deadline(entity: &Entity, record: &record::Entity) -> Result<(), Violat
     }
 }
 
-fn check_run(run: &Run) -> Result<(), String> {
+fn check_run(entity: &Entity, run: &Run) -> Result<(), String> {
     let head = &run.head;
     ensure(!head.is_staged, "a staged run is visible")?;
     ensure(head.next_event_id > 1, "history has no first event")?;
@@ -71,7 +71,8 @@ fn check_run(run: &Run) -> Result<(), String> {
     ensure(head.buffered_bytes >= 0, "buffered byte count is negative")?;
     ensure(head.transitions > 0, "transition count is not positive")?;
     ensure(head.state_bytes == state_size(run), "recorded state size does not match the rows")?;
-    ensure(head.stuck.is_empty() || head.stuck == stuck::of_run(run), "reasons for being stuck are out of date")?;
+    let reasons = || stuck::of_run(run, stuck::of_callbacks(&entity.due_callbacks, &run.id));
+    ensure(head.stuck.is_empty() || head.stuck == reasons(), "reasons for being stuck are out of date")?;
     check_indexes(run)?;
     if !run.is_running() {
         ensure(!run.has_started_task() && run.soft_start.is_none(), "closed run has a started workflow task")?;

@@ -608,10 +608,11 @@ impl<'a> Draft<'a> {
             crate::callback::trigger(self, &run_id);
             let marks_stuck = self.ctx.has_feature(Feature::StuckRuns);
             let old_status = self.before.runs.get(&run_id).map_or(0, |run| run.head.status);
+            let callbacks = crate::stuck::of_callbacks(&self.entity.due_callbacks, &run_id);
             let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);
             if marks_stuck {
-                crate::stuck::update(run, old_status);
+                crate::stuck::update(run, old_status, callbacks);
             }
             fold::activity::update_pause_info_if_changed(run);
             admission::update_attribute(run);

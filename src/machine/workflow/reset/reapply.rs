@@ -116,7 +116,10 @@ pub(super) fn reapply(
         if let Some(attributes) = copy {
             count += 1;
             if count > limit {
-                let message = format!("the reset would reapply more than {limit} events, the limit of a history");
+                let message = format!(
+                    "the reset would reapply more than {limit} events, the limit of a history; \
+                     exclude signals from it, or reset a later run"
+                );
                 return Err(reply::invalid_argument(message));
             }
             let event = HistoryEvent {

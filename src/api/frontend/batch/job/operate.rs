@@ -1,5 +1,7 @@
 //! Applies a job's operation to one execution.
 
+use std::time::Duration;
+
 use crate::frontend::batch::progress::Target;
 use crate::frontend::{Call, Frontend, workflow_service as api};
 use bristlecone_machine::reply::code;
@@ -25,6 +27,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::reset;
 use super::targets::Targets;
+
+/// A retry of a reset may choose a later point and begin again, so one attempt should suffice for the longest history.
+const RESET_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Why an operation failed.
 #[derive(Debug)]
@@ -269,7 +274,8 @@ impl Executor<'_> {
             post_reset_operations: operation.post_reset_operations.clone(),
             identity: operation.identity.clone(),
         };
-        api::reset_workflow_execution::handle(self.frontend.clone(), Call::internal(), reset).await?;
+        let call = Call::internal_with_timeout(RESET_TIMEOUT);
+        api::reset_workflow_execution::handle(self.frontend.clone(), call, reset).await?;
         Ok(())
     }
 

@@ -43,6 +43,11 @@ const CAUSES = new Map(Object.entries({
     text: (endpoint) => ['Calls to Nexus endpoint ', named(endpoint), ' keep failing, and are being retried.'],
     remedy: 'Check the endpoint’s target and its handler. The calls succeed by themselves once those work.',
   },
+  CallbackFailing: {
+    section: 'callbacks', mark: 'Callback failing', actions: [],
+    text: (destination) => ['Completion callbacks to ', named(destination), ' keep failing, and are being retried.'],
+    remedy: 'Repair the receiver. Until then, it does not learn the outcomes of these runs.',
+  },
   ScheduleRunsFailing: {
     mark: 'Runs failing', text: () => 'Three runs or more have failed or timed out since one completed.',
   },

@@ -46,7 +46,7 @@ async function groupOf(namespace, { name, kind, total, versions = {} }, signal) 
   if (!total.pollers) {
     return {
       ...group, sentence: ['No worker is polling task queue ', named(name), ` for ${tasks}.`],
-      remedy: 'Start a worker, or check the queue’s name. A worker with no free slot does not poll either.',
+      remedy: 'Start a worker, or check the queue’s name.',
     };
   }
   // Other versions have workers. An action on this group must not reach the runs that go to those.

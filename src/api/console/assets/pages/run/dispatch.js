@@ -4,7 +4,7 @@ import { timeMs } from '../../lib/format.js';
 import { at, name, say } from './phrase.js';
 
 /** A worker with a free slot renews its poll every 60 s, but the server lists it for five minutes. */
-const POLLER_GONE_MS = 75_000;
+const POLLER_GONE_MS = 90_000;
 /** An open poll takes a task at once, so a task that has waited this long has met none. */
 const DISPATCH_SLOW_MS = 10_000;
 
@@ -29,29 +29,42 @@ export function versionText(version) {
   return version?.buildId ? `${version.deploymentName}:${version.buildId}` : '';
 }
 
+/** Returns whether no worker polls for one of these tasks, given their queue's description, if there is one. */
+export function lacksPoller(tasks, queue, now) {
+  const hasPoller = (task) => targetVersions(task, queue).some((version) => isPolled(queue, version, now));
+  return Boolean(queue) && !tasks.every(hasPoller);
+}
+
 /**
  * Returns the reason why `task` waits.
  * @param {Task} task
  * @param {import('./waiting.js').Facts} facts
  * @returns {import('./waiting.js').Reason}
  */
-export function explainDispatch(task, { queues, limits, now, skipped = 0 }) {
+export function explainDispatch(task, { queues, listed, limits, now, skipped = 0 }) {
   const queue = queues?.[queueKey(task)];
   const limited = limits?.[queueKey(task)]?.queue;
   const isSlow = now + skipped - task.since >= DISPATCH_SLOW_MS;
   const reason =
-    (queue && missingWorker(task, queue, now)) ??
+    (queue && missingWorker(task, queue, listed?.[queueKey(task)], now)) ??
     (limited && concurrencyLimit(task, limited)) ??
     (queue && (rateLimit(task, queue) ?? (isSlow ? slowWorkers(task, queue, now) : undefined)));
   const text = say`${task.subject} is waiting for a worker of task queue ${name(task.queue)} to take it.`;
   return { link: { queue: task.queue }, ...(reason ?? { kind: 'dispatch', text }) };
 }
 
-function missingWorker(task, queue, now) {
+function missingWorker(task, queue, listed, now) {
+  if (!lacksPoller([task], queue, now)) return undefined;
   const versions = targetVersions(task, queue);
-  if (versions.some((version) => isPolled(queue, version, now))) return undefined;
   const [version] = versions;
   const where = say`task queue ${name(task.queue)}`;
+  if (versions.some((each) => listed?.versions?.[each]?.pollers > 0)) {
+    return {
+      kind: 'busy-workers',
+      text: say`${task.subject} cannot start, because the workers of ${where} have no free slot.`,
+      remedy: 'Add workers, or give them more slots.',
+    };
+  }
   if (version) {
     const role = versionText(task.pinned) === version ? "workflow's" : "queue's target";
     return {

@@ -8,7 +8,7 @@ import { decodeLabels } from '../../lib/payloads.js';
 import { href } from '../../lib/router.js';
 import { poll } from '../../lib/ui.js';
 import { waitsForLimit } from './admission.js';
-import { queueKey } from './dispatch.js';
+import { lacksPoller, queueKey } from './dispatch.js';
 import { CLOSING, attributesOf } from './events.js';
 import { History, isFinal, quarantineOf } from './history.js';
 import { loadMetadata } from './query-tab.js';
@@ -40,7 +40,7 @@ export class Run {
   #changed;
   #description;
   #error;
-  /** The `queues` and `limits` of the run's ready tasks, and its `workflowLimits`. */
+  /** The `queues`, `listed` and `limits` of the run's ready tasks, and its `workflowLimits`. */
   #dispatch = { queues: {}, limits: {}, workflowLimits: [] };
   #children = {};
   #childrenDue = 0;
@@ -231,7 +231,7 @@ export class Run {
 
   /** Asks why the ready tasks of a run wait. */
   async #inspectQueues(description) {
-    const [queues, limits] = [{}, {}];
+    const [queues, limits, listed] = [{}, {}, {}];
     const ask = (method, request) => this.#ask(method, request);
     const inspect = async ([key, tasks]) => {
       const [{ type, queue }] = tasks;
@@ -241,6 +241,11 @@ export class Run {
         ask('DescribeTaskQueue', { taskQueue: { name: queue }, taskQueueType, reportStats: true, reportConfig: true }),
         type === 'activity' && ask('DescribeConcurrencyLimit', { taskQueue: queue, fairnessKeys }),
       ]);
+      // Only the list of queues knows the workers that are too busy to poll. The queue itself comes first in it.
+      if (!lacksPoller(tasks, queues[key], serverNow())) return;
+      const page = await ask('ListTaskQueues', { namePrefix: queue, pageSize: 2 });
+      const kind = `TASK_KIND_${type.toUpperCase()}`;
+      listed[key] = page?.queues?.find((each) => each.name === queue && each.kind === kind);
     };
     const inspectLimits = async ({ type, priority }) => {
       const fairnessKeys = [priority?.fairnessKey ?? ''];
@@ -252,7 +257,7 @@ export class Run {
       waitsForLimit(description) ? inspectLimits(description.workflowExecutionInfo) : [],
       ...[...Map.groupBy(readyTasks(description), queueKey)].slice(0, QUEUES_MAX).map(inspect),
     ]);
-    return { queues, limits, workflowLimits };
+    return { queues, listed, limits, workflowLimits };
   }
 }
 

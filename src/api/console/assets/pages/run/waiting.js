@@ -18,6 +18,7 @@ import { at, name, say } from './phrase.js';
  * @property {object} [taskFailure] The attributes of the event that ended the last workflow task, if that failed.
  * @property {import('./spans.js').Span[]} [open] The open spans. Unset until the whole history has been read.
  * @property {Object<string, object>} [queues] Responses of `DescribeTaskQueue`, by `queueKey`.
+ * @property {Object<string, object>} [listed] The entries in `ListTaskQueues` of those that lack a poller.
  * @property {Object<string, object>} [limits] Responses of `DescribeConcurrencyLimit`, by `queueKey`.
  * @property {object[]} [workflowLimits] The workflow limits that may apply to a waiting run, each a `LimitedQueue`.
  * @property {Object<string, Reason>} [children] The problems of pending children, by run id.
