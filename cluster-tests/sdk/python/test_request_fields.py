@@ -20,7 +20,6 @@ from temporalio.api.workflowservice.v1 import (
     RespondWorkflowTaskCompletedRequest,
     StartWorkflowExecutionRequest,
     UpdateNamespaceRequest,
-    UpdateNamespaceRequest,
     UpdateTaskQueueConfigRequest,
 )
 from temporalio.client import Client

@@ -115,7 +115,7 @@ impl Resetter {
         .await
     }
 
-    /// Continues a staged reset that nobody waits for.
+    /// Continues a staged reset after its call has ended.
     async fn finish(mut self) {
         for round in 1..=ROUNDS_MAX {
             self.deadline = Instant::now() + ROUND_TIMEOUT;
