@@ -12,7 +12,7 @@ use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use rand::RngExt;
 
-use super::{status_with_leaders, stdout};
+use super::{stdout, terms};
 
 /// About 4 MiB for each of three shards, so that a snapshot takes two seconds or more.
 const WORKFLOWS: usize = 96;
@@ -102,9 +102,4 @@ pub(super) async fn assert_leader_changes(cluster: &Cluster, before: &[u64], max
     println!("terms rose from {before:?} to {after:?}");
     assert!(before.iter().zip(&after).all(|(before, after)| after - before <= max));
     after
-}
-
-pub(super) async fn terms(cluster: &Cluster) -> Vec<u64> {
-    let status = status_with_leaders(cluster).await;
-    status.shards.iter().filter_map(|shard| Some(leader_of(&status, shard.group_id)?.1.term)).collect()
 }

@@ -78,6 +78,12 @@ async fn status_with_leaders(cluster: &Cluster) -> ClusterStatusResponse {
     .await
 }
 
+/// Waits until every group has a leader, and returns the terms of the shards.
+async fn terms(cluster: &Cluster) -> Vec<u64> {
+    let status = status_with_leaders(cluster).await;
+    status.shards.iter().filter_map(|shard| Some(leader_of(&status, shard.group_id)?.1.term)).collect()
+}
+
 /// Retries a read-only `bristlecone cluster` command until it succeeds, and returns its output.
 async fn wait_cli_success(cluster: &Cluster, number: usize, arguments: &[&str]) -> Output {
     wait_output(|| cluster.cli(number, arguments), &arguments.join(" "), "").await

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
-use bristlecone_cluster_tests::cluster::{leader_of, shard_of};
+use bristlecone_cluster_tests::cluster::shard_of;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::{Cluster, until, wait, within};
@@ -34,6 +34,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 use super::isolation::{poll_activity, poll_workflow, queue, register, schedule_activity, start};
+use super::terms;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const BYSTANDER: &str = "bystander";
@@ -143,11 +144,6 @@ async fn start_bystanders(cluster: &Cluster, api: &Api) -> Vec<String> {
         api.call(request, |mut c, r| async move { c.start_workflow_execution(r).await }).await.expect("started");
     }
     by_shard.into_values().collect()
-}
-
-async fn terms(cluster: &Cluster) -> Vec<Option<u64>> {
-    let status = super::status_with_leaders(cluster).await;
-    status.shards.iter().map(|shard| leader_of(&status, shard.group_id).map(|(_, group)| group.term)).collect()
 }
 
 async fn backfills_in_excluded_time(api: &Api) {

@@ -10,7 +10,8 @@ use bristlecone_cluster_tests::mode::{is_full, skip};
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::wait::sleep_for;
 
-use super::growth::{assert_leader_changes, terms};
+use super::growth::assert_leader_changes;
+use super::terms;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overloaded_nodes_with_a_cpu_quota_keep_their_leaders() {

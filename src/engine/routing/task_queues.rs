@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bristlecone_machine::time::{UnixNanos, nanos};
+use bristlecone_machine::versioning::version_or_empty;
 use bristlecone_proto::Feature;
 use bristlecone_proto::entity::SlotRange;
 use bristlecone_proto::node::listed_queue::State;
@@ -172,7 +173,7 @@ fn add_busy_workers(queues: &mut [ListedQueue], heartbeats: &[WorkerHeartbeat], 
     let mut busy = BTreeMap::<(usize, String), u32>::new();
     for worker in heartbeats.iter().filter(is_alive) {
         let version = worker.deployment_version.as_ref().filter(|version| !version.deployment_name.is_empty());
-        let version = version.map_or(String::new(), |it| format!("{}:{}", it.deployment_name, it.build_id));
+        let version = version_or_empty(version);
         for (kind, slots) in [
             (TaskKind::Workflow, &worker.workflow_task_slots_info),
             (TaskKind::Activity, &worker.activity_task_slots_info),

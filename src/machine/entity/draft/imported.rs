@@ -49,8 +49,9 @@ impl Draft<'_> {
     pub fn finish_import(mut self, run_id: &str, reply: Reply) -> Step {
         self.end_batch(run_id);
         self.finish_folding(run_id);
+        let callbacks = stuck::of_callbacks(&self.entity.due_callbacks, run_id);
         let run = self.run_mut(run_id);
-        run.head.stuck = stuck::of_run(run);
+        run.head.stuck = stuck::of_run(run, callbacks);
         fold::activity::update_pause_info(run);
         routing::store_key_version(run);
         self.move_out_ids(run_id);
