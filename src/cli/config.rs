@@ -121,23 +121,26 @@ fn check(args: Args) -> Report {
     if set.is_some() || has_token || !flag_problems.is_empty() {
         report.add(COMMAND_LINE.into(), flag_problems);
     }
-    let mut merged = flags.clone();
+    let mut nodes = if node_files.is_empty() { vec![(flags.clone(), None)] } else { Vec::new() };
     for path in node_files {
         let (problems, named) = check_node_file(&path, &flags);
         report.add(path.display().to_string(), problems);
-        merged = flags.clone().or(Settings::from_file(&path).unwrap_or_default());
+        let merged = flags.clone().or(Settings::from_file(&path).unwrap_or_default());
         check_files(&merged, &mut report);
-        dynamic_files.extend(named.filter(|_| dynamic_config.is_none()));
+        nodes.push((merged, named.filter(|_| dynamic_config.is_none())));
     }
     dynamic_files.extend(dynamic_config);
-    dynamic_files.dedup();
-    for path in &dynamic_files {
+    let mut all_files: Vec<_> = dynamic_files.iter().chain(nodes.iter().flat_map(|(_, named)| named)).collect();
+    all_files.dedup();
+    for path in all_files {
         report.add(path.display().to_string(), config::check_file(path));
     }
-    let given = merged.take_dynamic().0.into_iter().chain(set).flatten();
-    let given: Vec<Setting> = given.filter_map(|text| text.parse().ok()).collect();
-    if let Some(problem) = merged.fixed_memory_limit().and_then(|it| config::check_memory(&given, &dynamic_files, it)) {
-        report.problems.push(FileProblem { file: "memory-limit".into(), problem });
+    for (mut node, named) in nodes {
+        let given = node.take_dynamic().0.into_iter().chain(set.clone()).flatten();
+        let given: Vec<Setting> = given.filter_map(|text| text.parse().ok()).collect();
+        let files: Vec<_> = dynamic_files.iter().cloned().chain(named).collect();
+        let problem = node.fixed_memory_limit().and_then(|limit| config::check_memory(&given, &files, limit));
+        report.problems.extend(problem.map(|problem| FileProblem { file: "memory-limit".into(), problem }));
     }
     report
 }

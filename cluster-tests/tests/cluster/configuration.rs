@@ -83,5 +83,7 @@ async fn a_node_starts_with_warnings_and_validate_reports_them_all() {
         let output = validate(&[source, "--memory-limit=512MiB"]);
         assert!(!output.status.success() && stdout(&output).contains("needs a memory limit of 1024 MiB"));
     }
+    let nodes = ["512MiB", "1GiB"].map(|limit| write(&format!("{limit}.toml"), &format!("memory-limit = '{limit}'")));
+    assert!(stdout(&validate(&[&nodes[0], &nodes[1], &payloads])).contains("needs a memory limit of 1024 MiB"));
     assert_error(&validate(&[]), "nothing to check");
 }
