@@ -136,11 +136,12 @@ class Bank:
         self.completions: list[asyncio.Task] = []
         self.escrow_token: asyncio.Future[bytes] = asyncio.Future()
         self.replayer = Replayer(**WORKFLOWS)
+        self.is_leaving = self.is_stopped = False
 
     @activity.defn
     async def confirm(self, is_escrow: bool) -> None:
         info = activity.info()
-        if (info.workflow_id, info.attempt) in self.attempts:
+        if (info.workflow_id, info.attempt) in self.attempts and not (self.is_leaving and info.attempt == 1):
             fail(f"attempt {info.attempt} of {info.workflow_id} ran twice")
         self.attempts.add((info.workflow_id, info.attempt))
         if info.attempt == 1:
@@ -166,7 +167,6 @@ class Bank:
         self.waiters = asyncio.gather(*(or_fail(account.result()) for account in self.accounts))
 
     async def run(self) -> None:
-        self.is_paused = False
         self.transfers = asyncio.gather(*(or_fail(self._run_transfers()) for _ in range(CLIENTS)))
 
     async def wait(self) -> None:
@@ -174,10 +174,9 @@ class Bank:
         while self.completed < goal:
             await asyncio.sleep(0.05)
 
-    async def pause(self) -> None:
-        self.is_paused = True
-        await self.transfers
-        self._check([await account.query(Account.balance) for account in self.accounts])
+    async def leave(self) -> None:
+        """Temporal's import restarts the count of an activity that waits for its next attempt."""
+        self.is_leaving = True
 
     async def release(self) -> None:
         escrow = self.client.get_async_activity_handle(task_token=await self.escrow_token)
@@ -193,10 +192,16 @@ class Bank:
         history = await self.client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history()
         await self.replayer.replay_workflow(history)
 
-    async def close(self) -> None:
+    async def stop(self) -> None:
+        self.is_stopped = True
+        await self.transfers
         for account in self.accounts:
             await account.signal(Account.credit, 0)
-        self._check(await self.waiters)
+        balances, expected = await self.waiters, [0] * ACCOUNTS
+        for amount in range(1, self.started + 1):
+            expected[amount % ACCOUNTS] -= amount
+            expected[(amount + 1) % ACCOUNTS] += amount
+        assert balances == expected, f"the balances are {balances}, not {expected}"
 
     async def _complete(self, token: bytes) -> None:
         await asyncio.sleep(0.2)
@@ -208,7 +213,7 @@ class Bank:
                 raise
 
     async def _run_transfers(self) -> None:
-        while not self.is_paused:
+        while not self.is_stopped:
             self.started += 1
             name = f"python-transfer-{self.started}"
             transfer = await self.client.start_workflow(Transfer.run, self.started, id=name, **START)
@@ -216,13 +221,6 @@ class Bank:
             assert await transfer.execute_update(Transfer.approve) == 1, name
             assert await transfer.result() == 2, name
             self.completed += 1
-
-    def _check(self, balances: list[int]) -> None:
-        expected = [0] * ACCOUNTS
-        for amount in range(1, self.started + 1):
-            expected[amount % ACCOUNTS] -= amount
-            expected[(amount + 1) % ACCOUNTS] += amount
-        assert balances == expected, f"the balances are {balances}, not {expected}"
 
 
 async def send(workflow_id: str, signal: str, argument: object) -> None:

@@ -25,6 +25,15 @@ SETTINGS = CACHE_SETTINGS | {
     "matching.numTaskqueueReadPartitions": 1,
     "matching.numTaskqueueWritePartitions": 1,
 }
+# What Temporal has for those keys unless it is tuned for tests.
+DEFAULT_SETTINGS = {
+    "system.forceSearchAttributesCacheRefreshOnRead": False,
+    "system.namespaceCacheRefreshInterval": "2s",
+    "frontend.namespaceRPS.namespaceReplicationInducingAPIs": 1,
+    "frontend.namespaceRPS.visibility": 10,
+    "matching.numTaskqueueReadPartitions": 4,
+    "matching.numTaskqueueWritePartitions": 4,
+}
 # `is_global_namespace_enabled: true`, to be appended to the cluster's stored record.
 GLOBAL_NAMESPACES = b"\x48\x01"
 

@@ -1,7 +1,8 @@
 """The drill: Go and Python applications keep running while their namespace moves here, under crashes, and back.
 
 The applications check their own balances, and exit on any error. They connect to a balancer, which stands for the
-address that an operator changes.
+address that an operator changes, and which breaks their connections when it is changed. Temporal has its default
+caches, rate limits and partitions.
 """
 
 import asyncio
@@ -9,14 +10,13 @@ import json
 import os
 import sys
 import time
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import datetime
 from pathlib import Path
 
-import pytest
-
 from harness import NODES, TIMEOUT
-from servers import Balancer, bristlecone_cluster, temporal_server, until
+from orders import events_of
+from servers import DEFAULT_SETTINGS, Balancer, bristlecone_cluster, temporal_server, until
 
 FEE_INTERVAL_SECONDS = 4
 
@@ -55,29 +55,30 @@ async def application(log, *command):
         await process.wait()
 
 
-@pytest.mark.full
-async def test_applications_keep_running_while_their_namespace_moves_here_and_back(temporal, tmp_path):
+async def test_applications_keep_running_while_their_namespace_moves_here_and_back(tmp_path):
     began = time.monotonic()
+
+    def log(step):
+        print(f"{time.monotonic() - began:5.1f} s: {step}")
 
     async def everyone(*commands):
         for command in commands:
             await asyncio.gather(*(each.do(command) for each in applications.values()))
-            print(f"{time.monotonic() - began:5.1f} s: {command}")
+            log(command)
 
     async def migrate(command, *arguments):
         addresses = ",".join(cluster.address(n) for n in NODES)
-        print(await asyncio.to_thread(cluster.migrate, command, namespace, f"--address={addresses}", *arguments))
-        print(f"{time.monotonic() - began:5.1f} s: migrate {command}")
+        log(await asyncio.to_thread(cluster.migrate, command, namespace, f"--address={addresses}", *arguments))
 
     def phase():
         return json.loads(cluster.migrate("status", namespace, "-o", "json"))["migrations"][0]["phase"]
 
     async with AsyncExitStack() as stack:
-        source_stack = stack.enter_context(ExitStack())
-        source = source_stack.enter_context(temporal_server(accepts_imports=False))
-        cluster = stack.enter_context(bristlecone_cluster(is_secured=False))
-        namespace = source.create_namespace("bank")
-        balancer = await stack.enter_async_context(Balancer(source.address))
+        servers = temporal_server(settings=DEFAULT_SETTINGS), bristlecone_cluster(is_secured=False)
+        temporal, cluster = await asyncio.gather(*(asyncio.to_thread(stack.enter_context, it) for it in servers))
+        namespace = temporal.create_namespace("bank")
+        client = await temporal.connect(namespace)
+        balancer = await stack.enter_async_context(Balancer(temporal.address))
         programs = {
             "go": [Path(os.environ["BRISTLECONE_GO_PROGRAMS"]) / "migration"],
             "python": [sys.executable, Path(__file__).with_name("application.py")],
@@ -87,13 +88,12 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
             for name, program in programs.items()
         }
         await everyone("open", "run", "wait")
-        await migrate("start", "--temporal-address", source.address, "--wait")
+        await migrate("start", "--temporal-address", temporal.address, "--wait")
 
-        # Python's SDK does not retry a call that has waited for ten seconds in Temporal, so none may be open now.
-        await everyone("pause")
         # The first two connections go to nodes 2 and 3, which are killed.
         balancer.switch(*(cluster.address(n) for n in NODES))
-        await everyone("watch", "run", "wait")
+        # These waits begin only now. Python's SDK does not retry one that has been in Temporal for ten seconds.
+        await everyone("watch", "wait")
         cluster.kill(2)
         await everyone("wait")
         await asyncio.to_thread(cluster.start_all)
@@ -105,44 +105,51 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
         await cutover
         await asyncio.to_thread(cluster.start_all)
         await everyone("release", "wait")
-        await compare_histories(await source.connect(namespace), await cluster.connect(namespace), cutover_began)
+        moved = await compare_histories(client, await cluster.connect(namespace), cutover_began)
         await until(lambda: phase() == "completed", "the migration to end")
-        source_stack.close()
+        log(f"compared {len(moved)} runs")
 
+        await everyone("leave")
+        await asyncio.to_thread(temporal.temporal, "operator", "namespace", "delete", "-n", namespace, "--yes")
         await migrate("export", "--temporal-address", temporal.address)
-        await everyone("wait", "pause")
-        balancer.switch(temporal.address)
         moved_back = time.time()
-        await everyone("run", "wait", "pause", "close")
+        await everyone("wait")
+        balancer.switch(temporal.address)
+        await everyone("wait", "stop")
 
-        client = await temporal.connect(namespace)
         await asyncio.gather(*(check_fees(client, name, each, moved_back) for name, each in applications.items()))
         runs = [run async for run in client.list_workflows()]
         await asyncio.gather(*(replay(each, name, runs) for name, each in applications.items()))
-        print(f"{time.monotonic() - began:5.1f} s: replayed {len(runs)} runs")
+        # The namespace has another id now, and so do some of the events.
+        for (workflow_id, run_id), before in moved.items():
+            assert (await events_of(client, workflow_id, run_id))[: len(before)] == before, workflow_id
+        log(f"replayed {len(runs)} runs")
 
 
 async def compare_histories(source, here, cutover_began):
     """Checks that each of the source's histories is the start of ours, except for what Temporal added at the end.
 
-    That can be a timeout after the cutover, or a write that the node killed during it never acknowledged.
+    That can be a timeout after the cutover, or a write that the node killed during it never acknowledged. Returns the
+    equal part of each run in the form of `events_of`, by workflow id and run id.
     """
-    continued = 0
+    moved, continued = {}, 0
     async for run in source.list_workflows():
         if run.start_time.timestamp() * 1e9 >= cutover_began:
             continue
         handles = (side.get_workflow_handle(run.id, run_id=run.run_id) for side in (source, here))
-        theirs, ours = [(await handle.fetch_history()).events for handle in handles]
+        theirs, ours = [it.events for it in await asyncio.gather(*(handle.fetch_history() for handle in handles))]
         settled = [event for event in theirs if event.event_time.ToNanoseconds() < cutover_began]
         assert list(ours[: len(settled)]) == settled, run.id
         if run.close_time and len(settled) == len(theirs):
             assert len(ours) == len(theirs), run.id
         continued += len(ours) > len(theirs)
+        moved[run.id, run.run_id] = [(event.event_id, event.event_type, event.event_time) for event in settled]
     assert continued
+    return moved
 
 
 async def check_fees(client, name, application, moved_back):
-    """Checks that every scheduled time has moved its money exactly once, on all three servers."""
+    """Checks that every scheduled time has moved its money exactly once, on both servers."""
 
     async def scheduled_times():
         balance, *fees = await application.do("fees")

@@ -12,8 +12,8 @@
 //! | `ExportHeld` | checks again after a fence, and copies the rest | starts over, unless the copy is complete |
 //! | `ExportUndoing` | deletes a copy that has open runs | starts over |
 //!
-//! The namespace in Temporal says how far the copy has come (`target::Stage`). A cluster that is restored from a backup
-//! taken during the export therefore never deletes a copy that has been handed over.
+//! The namespace in Temporal says how far the copy has come (`target::Stage`). So a deposed leader that still undoes an
+//! export never deletes a copy that a later one has handed over.
 
 mod obstacles;
 mod runs;
@@ -36,14 +36,16 @@ use bristlecone_proto::migration::{Finding, Migration, Options, Phase, Progress,
 use bristlecone_proto::node::migration_change::{Advance, Kind, Report};
 use bristlecone_proto::node::scan_runs::{Cursor, Part};
 use bristlecone_proto::record::Namespace;
-use bristlecone_query::Filter;
+use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus::Running;
+use bristlecone_query::{Check, Filter, Value};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Clock, interval};
+use futures::future::try_join;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
-pub use self::settings::{RoutingChange, routing_changes};
 pub use self::target::prepare;
 use self::target::{Stage, Target};
 use crate::job::Context;
@@ -56,6 +58,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Copying while live ends with the first round that has at most this many runs.
 const CAUGHT_UP_RUNS: usize = 100;
+/// A run takes four calls, and by default a frontend of Temporal accepts 2,400 a second.
+const RUNS_PER_SECOND_MAX: u32 = 600;
 /// How long the deletion of a failed copy is tried.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -87,6 +91,7 @@ struct Export<'a> {
     attempt: u64,
     target: Target,
     rename: Rename,
+    large_copies: Semaphore,
     state: Mutex<State>,
 }
 
@@ -148,9 +153,7 @@ impl ExportJob {
             return None;
         }
         let records = view.namespaces().map(|entry| &entry.record);
-        // The export of a clone's original is not its own. It can only be aborted.
-        let is_own = |phase: Phase| is_unfinished(phase) && !(view.is_clone() && phase.is_exporting());
-        let unfinished = records.filter(|record| is_own(record.migration_phase()));
+        let unfinished = records.filter(|record| is_unfinished(record.migration_phase()));
         let namespace = unfinished.max_by_key(|record| record.migration_phase().pauses_activities())?;
         Some((namespace.clone(), namespace.migration.as_deref()?.clone()))
     }
@@ -162,7 +165,7 @@ impl ExportJob {
             Target::new(Client::new(connection, &migration.remote_namespace), id, migration.options.unwrap_or_default())
         });
         if migration.phase() == Phase::ExportUndoing {
-            return self.undo(namespace, migration, target.ok().filter(|_| !self.meta.view().is_clone())).await;
+            return self.undo(namespace, migration, target.ok()).await;
         }
         let rename = Rename {
             from_name: namespace.name.clone(),
@@ -173,7 +176,8 @@ impl ExportJob {
         let failure = match target {
             Err(status) => status.message().to_owned(),
             Ok(target) => {
-                let export = Export { job: self, id, attempt, target, rename, state: Mutex::default() };
+                let (large_copies, state) = (Semaphore::new(runs::LARGE_COPIES), Mutex::default());
+                let export = Export { job: self, id, attempt, target, rename, large_copies, state };
                 let outcome = tokio::select! {
                     biased;
                     outcome = export.drive() => outcome,
@@ -243,7 +247,7 @@ impl Export<'_> {
             }
             self.target.set_paced(phase == Phase::ExportCopying);
             let step = if phase == Phase::ExportCopying {
-                self.copy_while_live().await
+                self.copy_while_live(options).await
             } else if phase == Phase::ExportDraining {
                 self.drain(self.end_of(&migration, options.drain_timeout), options).await
             } else {
@@ -262,7 +266,7 @@ impl Export<'_> {
                         sleep(RETRY_PAUSE).await;
                     }
                 }
-                Err(Error::Transient(reason)) => self.wait_after(reason).await,
+                Err(Error::Transient(reason)) => self.wait_after(reason).await?,
                 Err(fatal @ Error::Fatal(_)) => return Err(fatal),
             }
             if pause_end.is_some_and(|end| end <= Instant::now()) && self.namespace()?.migration_phase().is_exporting()
@@ -272,10 +276,12 @@ impl Export<'_> {
         }
     }
 
-    async fn copy_while_live(&self) -> Result<Phase> {
+    async fn copy_while_live(&self, options: Options) -> Result<Phase> {
         self.require_stage(&[Stage::Closed]).await?;
-        obstacles::refuse_lasting(&self.obstacles().await?)?;
+        self.check_feasible(options).await?;
         let all = Filter::all_of(Vec::new());
+        self.copy_settings().await?;
+        self.retry(|| self.check_system_worker()).await?;
         loop {
             self.copy_settings().await?;
             let total = self.job.visibility.count(self.id, &all, deadline()).await?.count;
@@ -285,8 +291,23 @@ impl Export<'_> {
             }
         }
         self.state.lock().progress.is_first_pass_done = true;
-        obstacles::refuse_lasting(&self.obstacles().await?)?;
+        self.check_feasible(options).await?;
         Ok(Phase::ExportDraining)
+    }
+
+    /// Fails if the export would only fail later, after applications have waited for it.
+    async fn check_feasible(&self, options: Options) -> Result<()> {
+        obstacles::refuse_lasting(&self.obstacles().await?)?;
+        let open = Filter::all_of(Vec::new()).and("ExecutionStatus", Check::Equal(Value::Status(Running)));
+        let count = self.job.visibility.count(self.id, &open, deadline()).await?.count;
+        let shortest = Duration::from_secs(count.unsigned_abs()) / RUNS_PER_SECOND_MAX;
+        if options.pause_max.and_then(|limit| Duration::try_from(limit).ok()).is_some_and(|limit| limit < shortest) {
+            return Err(Error::Fatal(format!(
+                "copying its {count} open runs takes at least {shortest:.1?}, during which calls wait, and longer if \
+                 Temporal's database is slow; allow that with --max-pause, or let runs finish"
+            )));
+        }
+        Ok(())
     }
 
     async fn drain(&self, end: Instant, options: Options) -> Result<Phase> {
@@ -325,12 +346,11 @@ impl Export<'_> {
         if phase != Phase::ExportHeld {
             return Ok(Phase::ExportHeld);
         }
-        if self.require_stage(&[Stage::Closed, Stage::Open, Stage::Complete]).await? != Stage::Complete {
+        if self.require_stage(&Stage::ALL).await? != Stage::Complete {
             self.copy_settings().await?;
             while !self.copy_closed_runs(0).await? {}
             self.target.set_stage(Stage::Open).await?;
-            self.copy_routing().await?;
-            self.copy_open_runs().await?;
+            try_join(self.copy_routing(), self.copy_open_runs()).await?;
             self.target.set_stage(Stage::Complete).await?;
         }
         Ok(Phase::Exported)
@@ -373,16 +393,21 @@ impl Export<'_> {
     async fn retry<T, F: Future<Output = Result<T>>>(&self, step: impl Fn() -> F) -> Result<T> {
         loop {
             match step().await {
-                Err(Error::Transient(reason)) => self.wait_after(reason).await,
+                Err(Error::Transient(reason)) => self.wait_after(reason).await?,
                 outcome => return outcome,
             }
         }
     }
 
-    async fn wait_after(&self, reason: String) {
+    /// Waits after a transient failure. Fails if its cause is that the namespace in Temporal is gone.
+    async fn wait_after(&self, reason: String) -> Result<()> {
         tracing::info!(namespace = self.rename.from_name, reason, "a step of the export has failed; will retry");
         self.state.lock().progress.error = reason;
         sleep(RETRY_PAUSE).await;
+        match self.require_stage(&Stage::ALL).await {
+            Err(fatal @ Error::Fatal(_)) => Err(fatal),
+            Ok(_) | Err(Error::Transient(_)) => Ok(()),
+        }
     }
 
     /// Counts something that differs in Temporal.
@@ -424,9 +449,7 @@ impl From<Rejection> for Error {
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let message = format!("Temporal says: {} ({:?})", status.message(), status.code());
-        // gRPC reports an oversized message with the code of a rate limit.
-        let is_transient = temporal::is_transient(&status) && !message.contains("larger than max");
-        if is_transient { Self::Transient(message) } else { Self::Fatal(message) }
+        if temporal::is_transient(&status) { Self::Transient(message) } else { Self::Fatal(message) }
     }
 }
 

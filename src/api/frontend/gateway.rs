@@ -59,6 +59,7 @@ struct Passage {
     frontend: Frontend,
     rpc: &'static Rpc,
     layout: &'static Layout,
+    kind: Kind,
     call: Call,
     memory: CallMemory,
     namespace_id: String,
@@ -80,7 +81,7 @@ pub(super) fn intercept(frontend: &Frontend, rpc: &Rpc, call: &Call, request: &[
     };
     // The console must be able to show the migration while Temporal is down.
     let stays = call.unconfirmed_key.is_some() || (call.is_console() && rpc.name == "DescribeNamespace");
-    (!stays && route(&namespace.record, layout.kind, rpc.may_wait(), call) != Route::Here)
+    (!stays && route(&namespace.record, layout.kind(request)?, rpc.may_wait(), call) != Route::Here)
         .then(|| Arc::clone(namespace))
 }
 
@@ -95,23 +96,20 @@ pub(super) async fn serve(
     request: Bytes,
 ) -> Result<Vec<u8>> {
     let (rpc, mut frontend, mut call) = (admitted.rpc, admitted.frontend.clone(), admitted.call.clone());
-    let layout = Layout::of(rpc).ok_or_else(|| errors::unimplemented(rpc.name))?;
+    let known = Layout::of(rpc).and_then(|layout| Some((layout, layout.kind(&request)?)));
+    let (layout, kind) = known.ok_or_else(|| errors::unimplemented(rpc.name))?;
     let mut request = layout.with_ids(request, &namespace.record.name, &frontend.new_id());
     admitted.check_only(request.clone()).await?;
 
     let mut is_long = rpc.may_wait();
     let mut pending = None;
-    if layout.kind.is_poll() {
+    if kind.is_poll() {
         let longest =
             Duration::from_millis(frontend.settings_of(&namespace.record.name).frontend.poll_ms.unsigned_abs());
         pending = Some((call.poll_until()?.min(call.started + longest), Bytes::new()));
     } else if let Some(prepared) = prepare(&frontend, rpc, &mut call, &request) {
         let until = prepared.until.max(call.started + WAIT_MIN);
-        let response = if rpc.name == layout::HISTORY {
-            tokens::pending_page(&request, frontend.tokens())
-        } else {
-            prepared.pending
-        };
+        let response = if rpc.name == layout::HISTORY { tokens::pending_page(&request) } else { prepared.pending };
         pending = response.filter(|_| until < call.hard_deadline()).map(|response| (until, response));
         request = prepared.request;
     } else if rpc.name == layout::HISTORY {
@@ -121,10 +119,17 @@ pub(super) async fn serve(
         frontend = frontend.into_long_poll();
     }
     frontend.admit_to(&namespace)?;
+    // The client gets Temporal's token at once, so that it can be pointed there at any time.
+    if rpc.name == layout::HISTORY
+        && namespace.record.is_forwarded()
+        && let Some(page) = tokens::converted_page(&request, frontend.tokens())
+    {
+        return Ok(page.into());
+    }
     let permit = is_long.then(|| frontend.acquire_wait_permit(&namespace.record.name)).transpose()?;
 
     let (memory, namespace_id) = (admitted.memory(), namespace.record.id.clone());
-    let passage = Arc::new(Passage { frontend, rpc, layout, call, memory, namespace_id, request, pending });
+    let passage = Arc::new(Passage { frontend, rpc, layout, kind, call, memory, namespace_id, request, pending });
     let response = passage.pass(admitted.caller().filter(|_| is_long)).await?;
     drop(permit);
     match response {
@@ -136,7 +141,7 @@ pub(super) async fn serve(
 impl Passage {
     /// Forwards and queues the call until it has a response. Returns `None` once it must run here.
     async fn pass(self: &Arc<Self>, waiter: Option<&Caller>) -> Result<Option<Bytes>> {
-        let (kind, may_wait) = (self.layout.kind, self.rpc.may_wait());
+        let (kind, may_wait) = (self.kind, self.rpc.may_wait());
         let mut ended = pin!(self.ended(waiter));
         // Stale metadata must not cause a final rejection.
         let mut is_current = false;
@@ -216,7 +221,7 @@ impl Passage {
     }
 
     fn route(&self, namespace: &record::Namespace) -> Route {
-        route(namespace, self.layout.kind, self.rpc.may_wait(), &self.call)
+        route(namespace, self.kind, self.rpc.may_wait(), &self.call)
     }
 }
 
@@ -229,7 +234,7 @@ fn route(namespace: &record::Namespace, kind: Kind, may_wait: bool, call: &Call)
         Kind::Poll => phase.pauses_polls(),
         Kind::Write | Kind::Unmovable => phase.pauses_clients(),
         Kind::Report => phase.pauses_writes(),
-        Kind::Transient => false,
+        Kind::Page | Kind::Transient => false,
     };
     match &namespace.migration {
         _ if is_paused => Route::Queue,
@@ -238,11 +243,15 @@ fn route(namespace: &record::Namespace, kind: Kind, may_wait: bool, call: &Call)
             let code = if call.is_cli() { code::FAILED_PRECONDITION } else { code::UNAVAILABLE };
             Route::Refuse(plain(code, format!("namespace {name} is being restored, and accepts no writes yet")))
         }
+        _ if phase.is_suspended() && kind.is_write() => Route::Refuse(plain(
+            if call.is_cli() { code::FAILED_PRECONDITION } else { code::UNAVAILABLE },
+            format!("namespace {name} may have moved since this cluster's backup; see `bristlecone migrate status`"),
+        )),
         _ if kind == Kind::Unmovable && phase.is_importing() => Route::Refuse(failed_precondition(format!(
             "namespace {name} is moving here from Temporal, and batch operations, standalone activities and standalone \
              Nexus operations cannot move with it; start this one after the cutover"
         ))),
-        _ if namespace.is_forwarded() => Route::Temporal,
+        _ if namespace.is_forwarded() || (kind == Kind::Page && phase == Phase::Watching) => Route::Temporal,
         Some(migration) if phase.is_remote() && (kind != Kind::Read || may_wait) => {
             let (address, remote) = (migration.address(), &migration.remote_namespace);
             Route::Refuse(failed_precondition(format!(

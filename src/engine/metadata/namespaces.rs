@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use bristlecone_proto::migration::Phase;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::view::NamespaceEntry;
@@ -61,7 +62,7 @@ impl Namespaces {
         let entry = Arc::new(entry);
         self.set_frozen(&entry.record.id, entry.is_frozen());
         let phase = entry.record.migration_phase();
-        if phase.is_held() || phase.is_exporting() {
+        if phase.is_held() || phase.is_exporting() || phase == Phase::Watching {
             self.moving.insert(entry.record.id.clone());
         } else {
             self.moving.remove(&entry.record.id);

@@ -26,6 +26,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use prost_types::FieldMask;
+use tokio::sync::SemaphorePermit;
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -34,8 +35,12 @@ use super::wire::{ImportRequest, ImportResponse, VersionHistory, VersionHistoryI
 use super::{Error, Export, Result, deadline, settings};
 use crate::temporal::ADMIN_SERVICE;
 
-/// Each copy holds about one page of events, in up to three forms.
-const CONCURRENT_COPIES: usize = 8;
+/// Enough to reach Temporal's default rate limit if a call takes 25 ms.
+const CONCURRENT_COPIES: usize = 64;
+/// A copy holds about one page of events, in up to three forms. So only a few may be of runs that are not known to be
+/// smaller than `SMALL_RUN_BYTES`.
+pub(super) const LARGE_COPIES: usize = 8;
+const SMALL_RUN_BYTES: usize = 64 << 10;
 const PAGE_EVENTS: u32 = 256;
 /// An import request gets no further batch at this size. Temporal accepts 4 MiB.
 const REQUEST_BYTES: usize = 1 << 20;
@@ -141,10 +146,11 @@ impl Export<'_> {
         let latest = self.last_task_id(&WorkflowExecution { run_id: String::new(), ..execution.clone() }).await?;
         let exists = latest.is_some() && self.last_task_id(&execution).await?.is_some();
         let after = Some(latest.unwrap_or(0)).filter(|_| !exists);
-        let Some(digests) = self.import(run, &execution, after).await? else { return Ok(()) };
+        let mut permit = self.large_copies.acquire().await.ok();
+        let Some(digests) = self.import(run, &execution, after, &mut permit).await? else { return Ok(()) };
         self.compare(&execution, &digests, part).await?;
         for activity in &run.activities {
-            self.copy_operator_changes(&execution, activity).await?;
+            self.copy_activity_state(&execution, activity).await?;
         }
         let restarted = run.activities.iter().filter(|it| it.attempt > 1 || it.started_time.is_some()).count();
         self.note("pending activities", "start again at attempt 1, without their heartbeat details", restarted);
@@ -168,8 +174,14 @@ impl Export<'_> {
     }
 
     /// Reads a run, and imports it with task ids above `after`, unless that is `None`. Returns a digest of each event,
-    /// or `None` if the run has been deleted here.
-    async fn import(&self, run: &Run, execution: &WorkflowExecution, after: Option<i64>) -> Result<Option<Vec<u64>>> {
+    /// or `None` if the run has been deleted here. Releases the `permit` if the run is small.
+    async fn import(
+        &self,
+        run: &Run,
+        execution: &WorkflowExecution,
+        after: Option<i64>,
+        permit: &mut Option<SemaphorePermit<'_>>,
+    ) -> Result<Option<Vec<u64>>> {
         let entity = EntityId::new(self.id, &self.rename.from_name, EntityKind::Workflow, &run.encoded_id);
         let items = vec![VersionHistoryItem { event_id: run.next_event_id - 1 }];
         let mut request = ImportRequest {
@@ -185,6 +197,10 @@ impl Export<'_> {
                 Err(rejection) if rejection.code == code::NOT_FOUND => return Ok(None),
                 page => page?,
             };
+            let is_whole = first == 1 && page.next_event_id == 0;
+            if is_whole && page.batches.iter().map(Bytes::len).sum::<usize>() < SMALL_RUN_BYTES {
+                *permit = None;
+            }
             first = page.next_event_id;
             for batch in page.batches {
                 let data = compute(|| self.convert(batch, after.unwrap_or(0), &mut digests))?;
@@ -278,17 +294,22 @@ impl Export<'_> {
         }
     }
 
-    /// Repeats what an operator has done to an activity, which no event records.
-    async fn copy_operator_changes(&self, execution: &WorkflowExecution, activity: &record::Activity) -> Result<()> {
+    /// Repeats what an operator has done to an activity, which no event records. Its attempts are counted from 1 again,
+    /// so those that it has used are taken off its limit.
+    async fn copy_activity_state(&self, execution: &WorkflowExecution, activity: &record::Activity) -> Result<()> {
         let (namespace, execution, id) = (self.target.name(), Some(execution.clone()), activity.activity_id.clone());
-        if activity.original_options.is_some() {
+        let mut retry_policy = activity.retry_policy.clone();
+        if let Some(policy) = retry_policy.as_mut().filter(|policy| policy.maximum_attempts > 0) {
+            policy.maximum_attempts = (policy.maximum_attempts - (activity.attempt - 1)).max(1);
+        }
+        if activity.original_options.is_some() || retry_policy != activity.retry_policy {
             let options = ActivityOptions {
                 task_queue: Some(TaskQueue { name: activity.task_queue.clone(), ..TaskQueue::default() }),
                 schedule_to_close_timeout: activity.schedule_to_close_timeout,
                 schedule_to_start_timeout: activity.schedule_to_start_timeout,
                 start_to_close_timeout: activity.start_to_close_timeout,
                 heartbeat_timeout: activity.heartbeat_timeout,
-                retry_policy: activity.retry_policy.clone(),
+                retry_policy,
                 ..ActivityOptions::default()
             };
             let update = api::UpdateActivityOptionsRequest {

@@ -3,96 +3,35 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::retention;
 use bristlecone_machine::time::{duration, duration_nanos};
+use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::temporal::api::deployment::v1::RoutingConfig;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueType;
 use bristlecone_proto::temporal::api::namespace::v1::{
     BadBinaries, BadBinaryInfo, NamespaceConfig, UpdateNamespaceInfo,
 };
 use bristlecone_proto::temporal::api::operatorservice::v1 as operator;
-use bristlecone_proto::temporal::api::taskqueue::v1::RateLimitConfig;
+use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueue};
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
+use prost::Message;
 use tokio::time::sleep;
 
 use super::target::STAGE_KEY;
 use super::{Error, Export, Result};
-use crate::temporal::OPERATOR_SERVICE;
+use crate::temporal::{OPERATOR_SERVICE, is_transient};
 
 /// The identity in requests.
 pub(super) const IDENTITY: &str = "bristlecone";
 /// Temporal's shortest retention, in nanoseconds.
 const RETENTION_MIN: i64 = 3_600_000_000_000;
-/// Temporal's services reload namespaces every two seconds.
+/// The task queue on which Temporal's worker service runs a namespace's schedules and worker deployments.
+const SYSTEM_QUEUE: &str = "temporal-sys-per-ns-tq";
+/// By default, Temporal's services reload namespaces every two seconds.
 const RELOAD_TIME: Duration = Duration::from_secs(3);
-
-/// A request that sets part of a namespace's routing.
-#[derive(Debug)]
-pub enum RoutingChange {
-    /// Sets a worker deployment's current version.
-    Current(api::SetWorkerDeploymentCurrentVersionRequest),
-    /// Sets a worker deployment's ramping version.
-    Ramping(api::SetWorkerDeploymentRampingVersionRequest),
-    /// Sets a task queue's rate limits and fairness weights.
-    Queue(api::UpdateTaskQueueConfigRequest),
-}
-
-/// Returns the requests that give the namespace named `to` the routing of the one with the id `from`, each with its
-/// subject. The other versions of a deployment come back when their workers poll.
-pub fn routing_changes(view: &MetaView, from: &str, to: &str) -> Vec<(String, RoutingChange)> {
-    let mut changes = Vec::new();
-    for deployment in view.deployments(from).into_iter().flat_map(|all| all.iter()) {
-        let (name, routing) = (&deployment.record.name, deployment.record.routing.clone().unwrap_or_default());
-        let subject = || format!("worker deployment {name:?}");
-        if let Some(current) = routing.current_deployment_version {
-            let request = api::SetWorkerDeploymentCurrentVersionRequest {
-                namespace: to.to_owned(),
-                deployment_name: name.clone(),
-                build_id: current.build_id,
-                identity: IDENTITY.into(),
-                ignore_missing_task_queues: true,
-                allow_no_pollers: true,
-                ..Default::default()
-            };
-            changes.push((subject(), RoutingChange::Current(request)));
-        }
-        if routing.ramping_deployment_version.is_some() || routing.ramping_version_percentage > 0.0 {
-            let request = api::SetWorkerDeploymentRampingVersionRequest {
-                namespace: to.to_owned(),
-                deployment_name: name.clone(),
-                build_id: routing.ramping_deployment_version.unwrap_or_default().build_id,
-                percentage: routing.ramping_version_percentage,
-                identity: IDENTITY.into(),
-                ignore_missing_task_queues: true,
-                allow_no_pollers: true,
-                ..Default::default()
-            };
-            changes.push((subject(), RoutingChange::Ramping(request)));
-        }
-    }
-    for ((_, kind, queue), config) in view.queue_configs().iter().filter(|((id, _, _), _)| id == from) {
-        let queue_type = match TaskKind::try_from(*kind) {
-            Ok(TaskKind::Activity) => TaskQueueType::Activity,
-            Ok(TaskKind::Nexus) => TaskQueueType::Nexus,
-            _ => TaskQueueType::Workflow,
-        };
-        let request = api::UpdateTaskQueueConfigRequest {
-            namespace: to.to_owned(),
-            identity: IDENTITY.into(),
-            task_queue: queue.clone(),
-            task_queue_type: queue_type.into(),
-            update_queue_rate_limit: rate_update(config.queue_rate_limit.as_ref()),
-            update_fairness_key_rate_limit_default: rate_update(config.fairness_keys_rate_limit_default.as_ref()),
-            set_fairness_weight_overrides: config.fairness_weight_overrides.clone(),
-            ..api::UpdateTaskQueueConfigRequest::default()
-        };
-        changes.push((format!("task queue {queue:?}"), RoutingChange::Queue(request)));
-    }
-    changes
-}
 
 /// Returns the retention for Temporal, which has one for all outcomes: the longest.
 pub(super) fn retention(namespace: &Namespace) -> prost_types::Duration {
@@ -103,14 +42,19 @@ pub(super) fn retention(namespace: &Namespace) -> prost_types::Duration {
 impl Export<'_> {
     /// Copies the settings in the namespace's record, unless Temporal already has them.
     pub(super) async fn copy_settings(&self) -> Result<()> {
-        let namespace = Namespace { migration: None, ..self.namespace()? };
+        let mut namespace = self.namespace()?;
+        let is_live = namespace.migration.take().is_some_and(|it| it.phase() == Phase::ExportCopying);
         if self.state.lock().copied_settings.as_ref() == Some(&namespace) {
             return Ok(());
         }
+        self.target.resolve(&self.rename.to_id).await?;
         self.update_namespace(&namespace).await.map_err(|error| error.about("the namespace's settings"))?;
         self.add_search_attributes(&namespace).await.map_err(|error| error.about("the search attributes"))?;
-        // Until then, Temporal may not know the attributes, or take the name for that of a deleted namespace.
-        sleep(RELOAD_TIME).await;
+        if is_live {
+            // This is for the hosts that cannot be asked what they know.
+            sleep(RELOAD_TIME).await;
+        }
+        self.retry(|| self.check_search_attributes(&namespace)).await?;
         self.state.lock().copied_settings = Some(namespace);
         Ok(())
     }
@@ -133,13 +77,27 @@ impl Export<'_> {
             }
         }
         let view = self.job.meta.view();
-        for (subject, change) in routing_changes(&view, self.id, &self.target.name()) {
-            let sent = match change {
-                RoutingChange::Current(it) => self.target.send("SetWorkerDeploymentCurrentVersion", &it).await,
-                RoutingChange::Ramping(it) => self.target.send("SetWorkerDeploymentRampingVersion", &it).await,
-                RoutingChange::Queue(it) => self.target.send("UpdateTaskQueueConfig", &it).await,
+        for deployment in view.deployments(self.id).into_iter().flat_map(|all| all.iter()) {
+            self.copy_deployment(&deployment.record.name, deployment.record.routing.clone().unwrap_or_default())
+                .await?;
+        }
+        for ((_, kind, queue), config) in view.queue_configs().iter().filter(|((id, _, _), _)| id == self.id) {
+            let queue_type = match TaskKind::try_from(*kind) {
+                Ok(TaskKind::Activity) => TaskQueueType::Activity,
+                Ok(TaskKind::Nexus) => TaskQueueType::Nexus,
+                _ => TaskQueueType::Workflow,
             };
-            sent.map_err(|error| error.about(&subject))?;
+            let request = api::UpdateTaskQueueConfigRequest {
+                namespace: self.target.name(),
+                identity: IDENTITY.into(),
+                task_queue: queue.clone(),
+                task_queue_type: queue_type.into(),
+                update_queue_rate_limit: rate_update(config.queue_rate_limit.as_ref()),
+                update_fairness_key_rate_limit_default: rate_update(config.fairness_keys_rate_limit_default.as_ref()),
+                set_fairness_weight_overrides: config.fairness_weight_overrides.clone(),
+                ..api::UpdateTaskQueueConfigRequest::default()
+            };
+            self.change(&format!("task queue {queue:?}"), "UpdateTaskQueueConfig", &request).await?;
         }
         let limits = view.concurrency_limits().iter().filter(|(id, _, _)| *id == self.id).count();
         self.note("concurrency and workflow limits", "do not apply in Temporal", limits);
@@ -147,6 +105,59 @@ impl Export<'_> {
         let message = "stay where they are, and Temporal cannot read them; use `bristlecone archive export`";
         self.note("archives", message, usize::from(archives.iter().any(|uri| !uri.is_empty())));
         Ok(())
+    }
+
+    /// Checks that Temporal's worker service has found the namespace. Until then, creating a schedule would hang.
+    pub(super) async fn check_system_worker(&self) -> Result<()> {
+        let request = api::DescribeTaskQueueRequest {
+            namespace: self.target.name(),
+            task_queue: Some(TaskQueue { name: SYSTEM_QUEUE.into(), ..TaskQueue::default() }),
+            task_queue_type: TaskQueueType::Workflow.into(),
+            ..api::DescribeTaskQueueRequest::default()
+        };
+        match self.target.workflow::<api::DescribeTaskQueueResponse>("DescribeTaskQueue", &request).await {
+            Ok(queue) if queue.pollers.is_empty() => {
+                Err(Error::Transient("Temporal's worker service does not serve the namespace yet".into()))
+            }
+            Err(status) if is_transient(&status) => Err(status.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sets the current and the ramping version. The others come back when their workers poll.
+    async fn copy_deployment(&self, name: &str, routing: RoutingConfig) -> Result<()> {
+        let subject = format!("worker deployment {name:?}");
+        if let Some(current) = routing.current_deployment_version {
+            let request = api::SetWorkerDeploymentCurrentVersionRequest {
+                namespace: self.target.name(),
+                deployment_name: name.to_owned(),
+                build_id: current.build_id,
+                identity: IDENTITY.into(),
+                ignore_missing_task_queues: true,
+                allow_no_pollers: true,
+                ..Default::default()
+            };
+            self.change(&subject, "SetWorkerDeploymentCurrentVersion", &request).await?;
+        }
+        if routing.ramping_deployment_version.is_some() || routing.ramping_version_percentage > 0.0 {
+            let request = api::SetWorkerDeploymentRampingVersionRequest {
+                namespace: self.target.name(),
+                deployment_name: name.to_owned(),
+                build_id: routing.ramping_deployment_version.unwrap_or_default().build_id,
+                percentage: routing.ramping_version_percentage,
+                identity: IDENTITY.into(),
+                ignore_missing_task_queues: true,
+                allow_no_pollers: true,
+                ..Default::default()
+            };
+            self.change(&subject, "SetWorkerDeploymentRampingVersion", &request).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a change of routing until it is accepted. By default, Temporal accepts one a second after the first ten.
+    async fn change(&self, subject: &str, method: &str, request: &impl Message) -> Result<()> {
+        self.retry(|| async { self.target.send(method, request).await.map_err(|error| error.about(subject)) }).await
     }
 
     async fn update_namespace(&self, namespace: &Namespace) -> Result<()> {
@@ -192,6 +203,22 @@ impl Export<'_> {
             self.target.call::<()>(OPERATOR_SERVICE, "AddSearchAttributes", &add).await?;
         }
         Ok(())
+    }
+
+    /// Checks that the frontend's caches have the search attributes. With Elasticsearch, that can take a minute.
+    async fn check_search_attributes(&self, namespace: &Namespace) -> Result<()> {
+        let tests: Vec<String> = namespace.search_attributes.keys().map(|name| format!("`{name}` IS NULL")).collect();
+        if tests.is_empty() {
+            return Ok(());
+        }
+        let count = api::CountWorkflowExecutionsRequest { namespace: self.target.name(), query: tests.join(" AND ") };
+        match self.target.workflow::<()>("CountWorkflowExecutions", &count).await {
+            Err(status) if status.code() == tonic::Code::InvalidArgument => Err(Error::Transient(format!(
+                "Temporal has not loaded the search attributes yet: {}",
+                status.message()
+            ))),
+            counted => Ok(counted?),
+        }
     }
 }
 

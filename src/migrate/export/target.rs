@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::google::rpc;
 use bristlecone_proto::migration::Options;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceInfo, UpdateNamespaceInfo};
@@ -61,7 +62,7 @@ pub async fn prepare(client: Client, namespace: &Namespace) -> std::result::Resu
 }
 
 impl Stage {
-    const ALL: [Self; 3] = [Self::Closed, Self::Open, Self::Complete];
+    pub(super) const ALL: [Self; 3] = [Self::Closed, Self::Open, Self::Complete];
 
     fn text(self, origin: &str) -> String {
         match self {
@@ -106,6 +107,8 @@ impl Target {
         Ok(self.workflow::<()>(method, request).await?)
     }
 
+    /// Calls a method. Temporal's services cache namespaces, so a failure that is about the namespace is `UNAVAILABLE`.
+    /// Only [`Self::stage`] can tell that it is gone.
     pub(super) async fn call<R: Message + Default>(
         &self,
         service: &str,
@@ -119,6 +122,9 @@ impl Target {
             }
             match self.client.raw(service, method, request).await {
                 Err(status) if status.code() == Code::ResourceExhausted && attempt < THROTTLED_ATTEMPTS => {}
+                Err(status) if is_about_namespace(&status) && method != "DescribeNamespace" => {
+                    return Err(Status::unavailable(status.message()));
+                }
                 response => return temporal::decode(method, response?),
             }
             sleep(THROTTLED_PAUSE * attempt).await;
@@ -129,6 +135,22 @@ impl Target {
     /// Returns the stage of the namespace, or `None` unless it has the id `id` and is a copy of the exported one.
     pub(super) async fn stage(&self, id: &str) -> Result<Option<Stage>> {
         Ok(self.describe().await?.filter(|info| info.id == id).and_then(|info| self.stage_of(&info)))
+    }
+
+    /// Makes sure that the frontend takes the name for the namespace with the id `id`. Its cache may still have a
+    /// deleted one, and imports would go there. A task token makes it load a namespace by id, and compare the two.
+    pub(super) async fn resolve(&self, id: &str) -> Result<()> {
+        // The id is the first field of a token. This one names no task, so the call has no effect.
+        let task_token = id.to_owned().encode_to_vec().into();
+        let probe =
+            api::RecordActivityTaskHeartbeatRequest { namespace: self.name(), task_token, ..Default::default() };
+        match self.workflow::<()>("RecordActivityTaskHeartbeat", &probe).await {
+            Err(status) if temporal::is_transient(&status) => Err(status.into()),
+            Err(status) if status.message().contains("different namespace") => {
+                Err(Error::Transient("Temporal still takes the name for that of a deleted namespace".into()))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) async fn set_stage(&self, stage: Stage) -> Result<()> {
@@ -166,8 +188,12 @@ impl Target {
             };
             self.send("RegisterNamespace", &request).await?;
             let missing = || Error::Transient("Temporal does not show the new namespace yet".into());
-            return Ok(self.describe().await?.ok_or_else(missing)?.id);
+            let id = self.describe().await?.ok_or_else(missing)?.id;
+            // Otherwise Temporal's own worker for it may poll a deleted namespace of that name for a minute.
+            self.resolve(&id).await?;
+            return Ok(id);
         };
+        self.resolve(&info.id).await?;
         let is_earlier_copy = self.stage_of(&info) == Some(Stage::Closed);
         let query = if is_earlier_copy { "ExecutionStatus = 'Running'" } else { "" };
         let count = api::CountWorkflowExecutionsRequest { namespace: name.clone(), query: query.into() };
@@ -208,6 +234,12 @@ impl Target {
         *next = at + self.call_interval;
         at
     }
+}
+
+fn is_about_namespace(status: &Status) -> bool {
+    let details = rpc::Status::decode(status.details()).unwrap_or_default().details;
+    let kinds = [".NamespaceNotFoundFailure", ".NamespaceInvalidStateFailure"];
+    details.iter().any(|detail| kinds.iter().any(|kind| detail.type_url.ends_with(kind)))
 }
 
 /// Turns `NOT_FOUND` into `None`.

@@ -44,9 +44,11 @@ var (
 	attempts sync.Map
 	// Transfer N moves the amount N, so the number of transfers determines every balance.
 	started, completed atomic.Int64
-	isPaused           atomic.Bool
-	escrowToken        = make(chan []byte, 1)
-	retry              = &temporal.RetryPolicy{InitialInterval: 100 * time.Millisecond}
+	// Temporal's import restarts the count of an activity that waits for its next attempt.
+	isLeaving   atomic.Bool
+	isStopped   atomic.Bool
+	escrowToken = make(chan []byte, 1)
+	retry       = &temporal.RetryPolicy{InitialInterval: 100 * time.Millisecond}
 )
 
 // Account adds up its credits. A credit of 0 closes it.
@@ -124,7 +126,8 @@ func Ledger(ctx workflow.Context) error {
 // Confirm fails its first attempt, and leaves a later one to be completed with its token.
 func Confirm(ctx context.Context, isEscrow bool) (string, error) {
 	info := activity.GetInfo(ctx)
-	if _, hasRun := attempts.LoadOrStore(fmt.Sprint(info.WorkflowExecution.ID, " ", info.Attempt), nil); hasRun {
+	_, hasRun := attempts.LoadOrStore(fmt.Sprint(info.WorkflowExecution.ID, " ", info.Attempt), nil)
+	if hasRun && !(isLeaving.Load() && info.Attempt == 1) {
 		log.Fatalf("FAILED: attempt %d of %s ran twice", info.Attempt, info.WorkflowExecution.ID)
 	}
 	if info.Attempt == 1 {
@@ -261,10 +264,9 @@ func main() {
 				})
 			}
 		case "run":
-			isPaused.Store(false)
 			for range clients {
 				transfers.Go(func() {
-					for !isPaused.Load() {
+					for !isStopped.Load() {
 						runTransfer(started.Add(1))
 					}
 				})
@@ -273,13 +275,8 @@ func main() {
 			for goal := completed.Load() + clients; completed.Load() < goal; {
 				time.Sleep(50 * time.Millisecond)
 			}
-		case "pause":
-			isPaused.Store(true)
-			transfers.Wait()
-			for account := range int64(accounts) {
-				id := accountID(account)
-				checkEqual("the balance of "+id, query[int64](id, "balance"), expectedBalance(account))
-			}
+		case "leave":
+			isLeaving.Store(true)
 		case "release":
 			token := <-escrowToken
 			check("heartbeating", connection.RecordActivityHeartbeat(ctx, token))
@@ -292,7 +289,9 @@ func main() {
 			run := workflow.Execution{ID: words[1], RunID: words[2]}
 			check("replaying "+run.ID,
 				replayer.ReplayWorkflowExecution(ctx, connection.WorkflowService(), logger, os.Args[2], run))
-		case "close":
+		case "stop":
+			isStopped.Store(true)
+			transfers.Wait()
 			for account := range int64(accounts) {
 				check("closing an account", connection.SignalWorkflow(ctx, accountID(account), "", "credit", 0))
 			}

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::reply::{code, plain};
 use bristlecone_migrate::temporal::Temporal;
+use bristlecone_proto::migration::Phase;
 use bristlecone_proto::record::{self, TemporalEndpoint};
 use parking_lot::Mutex;
 
@@ -47,5 +48,6 @@ impl Frontend {
 }
 
 fn endpoint_of(namespace: &record::Namespace) -> Option<&TemporalEndpoint> {
-    namespace.migration.as_ref()?.endpoint.as_ref().filter(|_| namespace.is_forwarded())
+    let migration = namespace.migration.as_ref()?;
+    migration.endpoint.as_ref().filter(|_| namespace.is_forwarded() || migration.phase() == Phase::Watching)
 }

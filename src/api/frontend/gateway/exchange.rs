@@ -4,6 +4,7 @@
 //! | After Temporal has responded to | The response stands once |
 //! | --- | --- |
 //! | A write of an entity, or a poll with a task, during an import | The entity's shard has committed a mark |
+//! | A request for a further page | It arrives, since the first page was confirmed |
 //! | Any other read or write | A read barrier shows that Temporal still owns the namespace, which is not sealed |
 //!
 //! A failure is confirmed too: it may hide an effect, or reveal one. While the namespace is sealed, the response waits
@@ -17,6 +18,7 @@ use std::time::Duration;
 use bristlecone_base::memory;
 use bristlecone_engine::metadata::{ForwardedCall, NamespaceEntry};
 use bristlecone_machine::reply::{self, code, plain};
+use bristlecone_migrate::job::Writer;
 use bristlecone_migrate::temporal;
 use bristlecone_proto::entity::{AddMark, Rejection};
 use bristlecone_proto::google::rpc;
@@ -80,10 +82,7 @@ impl Passage {
         counted: Option<ForwardedCall>,
         caller: &mut oneshot::Sender<Answer>,
     ) -> Result<Answer> {
-        let (kind, sent) = (self.layout.kind, Instant::now());
-        if self.frontend.meta().is_clone() {
-            return Err(reply::failed_precondition("this cluster is a clone, so it forwards no calls to Temporal"));
-        }
+        let (kind, sent) = (self.kind, Instant::now());
         if let Some(hold) = self.frontend.meta().hold() {
             return Err(Rejection { code: code::UNAVAILABLE, ..hold.rejection() });
         }
@@ -122,7 +121,7 @@ impl Passage {
             self.await_deletion(temporal::Client::new(connection, &namespace.name)).await;
         }
         // Boxed, so that the many polls and waits that never get here stay small.
-        let needs_confirming = kind != Kind::Transient && (outcome.is_some() || kind.is_write());
+        let needs_confirming = !matches!(kind, Kind::Page | Kind::Transient) && (outcome.is_some() || kind.is_write());
         if needs_confirming && !Box::pin(self.confirm(subject, counted)).await? {
             let is_imported = kind == Kind::ActivityPoll && Box::pin(self.is_started_here(namespace, response)).await?;
             if !is_imported {
@@ -148,7 +147,6 @@ impl Passage {
     /// Returns the call that Temporal gets.
     fn outgoing(&self, namespace: &record::Namespace) -> temporal::Call {
         let request = match self.rpc.name {
-            layout::HISTORY => tokens::history_for_temporal(&self.request, self.frontend.tokens()),
             layout::UPDATE if self.call.is_sdk() => Some(until_accepted(&self.request)),
             _ if namespace.migration_phase().pauses_polls() => Some(self.layout.without_eager_task(&self.request)),
             _ => None,
@@ -169,7 +167,7 @@ impl Passage {
             path: self.rpc.method().path(),
             metadata,
             request: request.unwrap_or_else(|| self.request.clone()),
-            timeout: if self.layout.kind.is_poll() { left.min(POLL_TIMEOUT) } else { left },
+            timeout: if self.kind.is_poll() { left.min(POLL_TIMEOUT) } else { left },
         }
     }
 
@@ -178,7 +176,10 @@ impl Passage {
         if !subject.encoded_id.is_empty() {
             check::workflow_id(&subject.encoded_id, &self.frontend.settings().core)?;
             let identity = self.layout.identity(&self.request);
-            self.frontend.metadata().forwarded().note(&self.namespace_id, &subject.encoded_id, identity);
+            let writer = Writer { namespace_id: &self.namespace_id, workflow_id: &subject.encoded_id, identity };
+            let task = tokens::TaskToken::parse(self.layout.token(&self.request)).unwrap_or_default();
+            let fingerprints = writer.of_call(self.rpc.name, self.request.clone(), task.scheduled_event_id);
+            self.frontend.metadata().forwarded().note(fingerprints);
         }
         Ok(())
     }

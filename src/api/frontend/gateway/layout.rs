@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 
 use bristlecone_base::memory::next_field;
 use bristlecone_base::proto_json;
+use bristlecone_migrate::job::{DEPLOYMENT_MARK, QUEUE_MARK};
 use bristlecone_proto::EntityKind;
 use bytes::Bytes;
 use prost::encoding::{self, WireType, encode_key, encode_varint};
@@ -31,6 +32,7 @@ const RUN_ID: &[&str] = &[
     "responses.start_workflow.run_id",
 ];
 const IDENTITY: &[&str] = &["identity", "request.meta.identity", "operations.start_workflow.identity"];
+const DEPLOYMENT: &[&str] = &["deployment_name", "deployment_version.deployment_name"];
 
 static LAYOUTS: LazyLock<HashMap<&'static str, Layout>> =
     LazyLock::new(|| rpcs::all().filter_map(|rpc| Some((rpc.name, Layout::new(rpc)?))).collect());
@@ -39,6 +41,8 @@ static LAYOUTS: LazyLock<HashMap<&'static str, Layout>> =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Read,
+    /// Reads a further page, with a token that only Temporal understands.
+    Page,
     /// A poll for a workflow task or a Nexus task.
     Poll,
     ActivityPoll,
@@ -55,12 +59,17 @@ pub enum Kind {
 /// The fields of one RPC's messages.
 #[derive(Debug)]
 pub struct Layout {
-    pub kind: Kind,
+    kind: Kind,
     namespace: Path,
     token: Path,
+    page_token: Path,
+    /// The flag that makes the reading of a history a long poll.
+    waits: Path,
     request_id: Path,
     identity: Path,
     schedule_id: Path,
+    /// For a deployment or a task queue's configuration: the prefix of the id that is marked for it, and its name.
+    setting: Option<(&'static str, Path)>,
     /// The workflow id and the run id.
     requested: (Path, Path),
     returned: (Path, Path),
@@ -122,9 +131,15 @@ impl Layout {
             kind: Kind::of(rpc)?,
             namespace: field("namespace"),
             token: field("task_token"),
+            page_token: field("next_page_token"),
+            waits: field("wait_new_event"),
             request_id: field("request_id"),
             identity: Path::new(&request, IDENTITY),
             schedule_id: field("schedule_id"),
+            setting: match rpc.name {
+                "UpdateTaskQueueConfig" => Some((QUEUE_MARK, field("task_queue"))),
+                name => name.contains("Deployment").then(|| (DEPLOYMENT_MARK, Path::new(&request, DEPLOYMENT))),
+            },
             requested: (Path::new(&request, WORKFLOW_ID), Path::new(&request, RUN_ID)),
             returned: (Path::new(&response, WORKFLOW_ID), Path::new(&response, RUN_ID)),
             returned_token: Path::new(&response, &["task_token"]),
@@ -134,6 +149,17 @@ impl Layout {
             ),
         };
         (!layout.namespace.0.is_empty()).then_some(layout)
+    }
+
+    /// Returns `None` for a request with one of our page tokens, which is served here even after an export. Only the
+    /// tokens for a history in its own order can be converted: Temporal's always, and ours in a long poll.
+    pub fn kind(&self, request: &[u8]) -> Option<Kind> {
+        match self.page_token.bytes(request).first() {
+            // See `tokens.rs`. The smallest key of a field is 8.
+            Some(0..8) if !self.waits.is_set(request) => None,
+            Some(_) if self.waits.0.is_empty() => Some(Kind::Page),
+            _ => Some(self.kind),
+        }
     }
 
     pub fn namespace<'a>(&self, request: &'a [u8]) -> &'a str {
@@ -160,7 +186,10 @@ impl Layout {
             _ if self.kind.is_poll() => self.returned.0.text(response).to_owned(),
             _ if !self.kind.is_write() => return Subject::default(),
             _ if !self.token.0.is_empty() => task.workflow_id,
-            "" => self.requested.0.text(request).to_owned(),
+            "" => match &self.setting {
+                Some((prefix, name)) => format!("{prefix}{}", name.text(request)),
+                None => self.requested.0.text(request).to_owned(),
+            },
             schedule_id => EntityKind::Schedule.encode(schedule_id),
         };
         let mut run_ids =

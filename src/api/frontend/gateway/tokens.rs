@@ -23,7 +23,7 @@ pub struct TaskToken {
     #[prost(string, tag = "3")]
     pub run_id: String,
     #[prost(int64, tag = "4")]
-    scheduled_event_id: i64,
+    pub scheduled_event_id: i64,
     #[prost(int32, tag = "5")]
     attempt: i32,
     /// Empty for a workflow task.
@@ -103,36 +103,31 @@ pub fn history_from_temporal(token: &[u8], entity: &EntityId, tokens: &Tokens) -
     }))
 }
 
-/// Returns the request with Temporal's token in place of ours, or `None` if there is nothing to replace. Only the
+/// Returns an empty page with Temporal's token in place of ours, or `None` if the request has none of ours. Only the
 /// position of a long poll can be expressed without the internals of Temporal's database.
-pub(super) fn history_for_temporal(request: &[u8], tokens: &Tokens) -> Option<Bytes> {
-    let mut request = GetWorkflowExecutionHistoryRequest::decode(request).ok().filter(|it| it.wait_new_event)?;
+pub(super) fn converted_page(request: &[u8], tokens: &Tokens) -> Option<Bytes> {
+    let request = GetWorkflowExecutionHistoryRequest::decode(request).ok().filter(|it| it.wait_new_event)?;
     let own: HistoryPageToken = tokens.open(&request.next_page_token).ok()?;
-    request.next_page_token = Bytes::new();
-    if !own.run_id.is_empty() {
-        request.execution.get_or_insert_default().run_id.clone_from(&own.run_id);
-    }
-    if !is_first_page(&own) {
-        // Temporal continues at the token's end, once the history is longer than that or the run has closed.
-        let (run_id, end_event_id) = (own.run_id, own.next_event_id);
-        let token = HistoryToken { run_id, end_event_id, is_running: true, position: Bytes::new() };
-        request.next_page_token = token.encode_to_vec().into();
-    }
-    Some(request.encode_to_vec().into())
+    let next_event_id = if is_first_page(&own) { 1 } else { own.next_event_id };
+    let run_id = if own.run_id.is_empty() { request.execution?.run_id } else { own.run_id };
+    Some(empty_page(token_from(run_id, next_event_id)))
 }
 
 /// Returns the empty page after which a client repeats this long poll. Its token is valid on both sides, so that the
 /// client can be pointed at either.
-pub(super) fn pending_page(request: &[u8], tokens: &Tokens) -> Option<Bytes> {
-    let converted = history_for_temporal(request, tokens);
-    let request = GetWorkflowExecutionHistoryRequest::decode(converted.as_deref().unwrap_or(request)).ok()?;
-    let mut token = request.next_page_token;
-    if token.is_empty() {
-        let run_id = request.execution.unwrap_or_default().run_id;
-        token =
-            HistoryToken { run_id, end_event_id: 1, is_running: true, position: Bytes::new() }.encode_to_vec().into();
-    }
-    Some(HistoryResponse::empty(token).encode_to_vec().into())
+pub(super) fn pending_page(request: &[u8]) -> Option<Bytes> {
+    let request = GetWorkflowExecutionHistoryRequest::decode(request).ok()?;
+    let token = Some(request.next_page_token).filter(|token| !token.is_empty());
+    Some(empty_page(token.unwrap_or_else(|| token_from(request.execution.unwrap_or_default().run_id, 1))))
+}
+
+/// Temporal continues at a token's end, once the history is longer than that or the run has closed.
+fn token_from(run_id: String, end_event_id: i64) -> Bytes {
+    HistoryToken { run_id, end_event_id, is_running: true, position: Bytes::new() }.encode_to_vec().into()
+}
+
+fn empty_page(token: Bytes) -> Bytes {
+    HistoryResponse::empty(token).encode_to_vec().into()
 }
 
 fn is_uuid(id: &str) -> bool {
