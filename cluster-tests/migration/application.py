@@ -130,7 +130,7 @@ class Bank:
     """The client and the activity. Each other public method is a command."""
 
     def __init__(self, client: Client) -> None:
-        self.client, self.started, self.completed = client, 0, 0
+        self.client, self.started, self.completed = client, 0, [0] * CLIENTS
         self.accounts = [client.get_workflow_handle(account_id(number)) for number in range(ACCOUNTS)]
         self.attempts: set[tuple[str, int]] = set()
         self.completions: list[asyncio.Task] = []
@@ -167,11 +167,12 @@ class Bank:
         self.waiters = asyncio.gather(*(or_fail(account.result()) for account in self.accounts))
 
     async def run(self) -> None:
-        self.transfers = asyncio.gather(*(or_fail(self._run_transfers()) for _ in range(CLIENTS)))
+        self.transfers = asyncio.gather(*(or_fail(self._run_transfers(n)) for n in range(CLIENTS)))
 
     async def wait(self) -> None:
-        goal = self.completed + CLIENTS
-        while self.completed < goal:
+        """Waits until each client has completed a transfer."""
+        before = self.completed.copy()
+        while any(now == then for now, then in zip(self.completed, before)):
             await asyncio.sleep(0.05)
 
     async def leave(self) -> None:
@@ -212,7 +213,7 @@ class Bank:
             if error.status != RPCStatusCode.NOT_FOUND:
                 raise
 
-    async def _run_transfers(self) -> None:
+    async def _run_transfers(self, client: int) -> None:
         while not self.is_stopped:
             self.started += 1
             name = f"python-transfer-{self.started}"
@@ -220,7 +221,7 @@ class Bank:
             await transfer.signal(Transfer.note)
             assert await transfer.execute_update(Transfer.approve) == 1, name
             assert await transfer.result() == 2, name
-            self.completed += 1
+            self.completed[client] += 1
 
 
 async def send(workflow_id: str, signal: str, argument: object) -> None:

@@ -34,6 +34,8 @@ DEFAULT_SETTINGS = {
     "matching.numTaskqueueReadPartitions": 4,
     "matching.numTaskqueueWritePartitions": 4,
 }
+# The HTTP/2 frame that asks a client to make its next calls on a new connection.
+GO_AWAY = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
 # `is_global_namespace_enabled: true`, to be appended to the cluster's stored record.
 GLOBAL_NAMESPACES = b"\x48\x01"
 
@@ -124,10 +126,10 @@ class Bristlecone(Cluster, Side):
 
 
 class Balancer:
-    """Relays TCP connections to the first of its `targets` that accepts them, beginning with another each time."""
+    """Relays HTTP/2 without TLS to the first of its `targets` that accepts, beginning with another each time."""
 
     def __init__(self, *targets):
-        self.targets, self.writers = list(targets), set()
+        self.targets, self.clients = list(targets), set()
 
     async def __aenter__(self):
         self.server = await asyncio.start_server(self._relay, "127.0.0.1", 0)
@@ -141,25 +143,35 @@ class Balancer:
     def switch(self, *targets):
         """Breaks all connections, and sends new ones to `targets`."""
         self.targets = list(targets)
-        for writer in self.writers:
-            writer.transport.abort()
+        for client in self.clients:
+            client.transport.abort()
+
+    @contextmanager
+    def draining(self, *targets):
+        """Sends new calls to `targets`. Those in flight go on, until the block ends and their connections break."""
+        self.targets, old = list(targets), list(self.clients)
+        for client in old:
+            client.write(GO_AWAY)
+        yield
+        for client in old:
+            client.transport.abort()
 
     async def _relay(self, reader, writer):
         self.targets = self.targets[1:] + self.targets[:1]
         for target in self.targets:
             with suppress(OSError):
                 far_reader, far_writer = await asyncio.open_connection(*target.split(":"))
-                await asyncio.gather(self._copy(reader, far_writer), self._copy(far_reader, writer))
+                self.clients.add(writer)
+                await asyncio.gather(self._copy(reader, far_writer), self._copy(far_reader, writer, in_frames=True))
+                self.clients.remove(writer)
                 break
         writer.close()
 
-    async def _copy(self, reader, writer):
-        self.writers.add(writer)
-        with suppress(OSError):
-            while data := await reader.read(1 << 16):
-                writer.write(data)
+    async def _copy(self, reader, writer, in_frames=False):
+        with suppress(OSError, EOFError):
+            while data := await (reader.readexactly(9) if in_frames else reader.read(1 << 16)):
+                writer.write(data + await reader.readexactly(int.from_bytes(data[:3]) if in_frames else 0))
                 await writer.drain()
-        self.writers.remove(writer)
         writer.close()
 
 

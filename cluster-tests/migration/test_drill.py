@@ -1,8 +1,7 @@
 """The drill: Go and Python applications keep running while their namespace moves here, under crashes, and back.
 
 The applications check their own balances, and exit on any error. They connect to a balancer, which stands for the
-address that an operator changes, and which breaks their connections when it is changed. Temporal has its default
-caches, rate limits and partitions.
+address that an operator changes. Temporal has its default caches, rate limits and partitions.
 """
 
 import asyncio
@@ -88,12 +87,13 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
             for name, program in programs.items()
         }
         await everyone("open", "run", "wait")
-        await migrate("start", "--temporal-address", temporal.address, "--wait")
+        await migrate("start", "--temporal-address", temporal.address, "--rate=1000", "--wait")
 
-        # The first two connections go to nodes 2 and 3, which are killed.
-        balancer.switch(*(cluster.address(n) for n in NODES))
-        # These waits begin only now. Python's SDK does not retry one that has been in Temporal for ten seconds.
-        await everyone("watch", "wait")
+        # Python's SDK would not retry a call that has waited in Temporal for ten seconds, so those are left to end.
+        # The first two new connections go to nodes 2 and 3, which are killed.
+        with balancer.draining(*(cluster.address(n) for n in NODES)):
+            await everyone("wait")
+        await everyone("watch")
         cluster.kill(2)
         await everyone("wait")
         await asyncio.to_thread(cluster.start_all)
@@ -111,7 +111,7 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
 
         await everyone("leave")
         await asyncio.to_thread(temporal.temporal, "operator", "namespace", "delete", "-n", namespace, "--yes")
-        await migrate("export", "--temporal-address", temporal.address)
+        await migrate("export", "--temporal-address", temporal.address, "--rate=1000")
         moved_back = time.time()
         await everyone("wait")
         balancer.switch(temporal.address)

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 import pytest
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.taskqueue.v1 import TaskQueue
-from temporalio.api.workflowservice.v1 import PollActivityTaskQueueRequest, ResetWorkflowExecutionRequest
+from temporalio.api.workflowservice import v1 as api
 from temporalio.client import (
     Schedule,
     ScheduleActionStartWorkflow,
@@ -26,7 +26,7 @@ from temporalio.worker import Replayer
 from harness import NODES, WORKFLOW_OPTIONS, unique
 from orders import QUEUE, SLOW_QUEUE, WORKFLOWS, Counter, Invoice, Nap, Order, Part
 from orders import counted, events_of, first_task_end, resting_order, worker
-from servers import temporal_server, until
+from servers import DEFAULT_SETTINGS, temporal_server, until
 
 CUSTOMER = TypedSearchAttributes([SearchAttributePair(SearchAttributeKey.for_keyword("Customer"), "ada")])
 
@@ -38,20 +38,28 @@ async def export(cluster, namespace, temporal, *flags, succeeds=True):
     return json.loads(output)["migrations"][0] if succeeds else output
 
 
-def add_customer_attribute(cluster, namespace):
-    cluster.temporal("operator", "search-attribute", "create", "-n", namespace, "--name=Customer", "--type=Keyword")
+def add_customer_attribute(cluster, namespace, *others):
+    command = "operator", "search-attribute", "create", "-n", namespace, "--name=Customer", "--type=Keyword"
+    cluster.temporal(*command, *others)
 
 
-async def every_second(client, schedule_id, **state):
+async def poll_slow_queue(client):
+    poll = api.PollActivityTaskQueueRequest(namespace=client.namespace, task_queue=TaskQueue(name=SLOW_QUEUE))
+    return (await client.workflow_service.poll_activity_task_queue(poll)).task_token
+
+
+async def every_second(client, schedule_id, jitter=None, **state):
     action = ScheduleActionStartWorkflow(Part.run, id=schedule_id, task_queue="nobody")
-    spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every=timedelta(seconds=1))])
+    spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every=timedelta(seconds=1))], jitter=jitter)
     policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL)
     await client.create_schedule(schedule_id, Schedule(action, spec, policy, ScheduleState(**state)))
 
 
 async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal, monkeypatch):
     name, new_name = cluster.create_namespace("orders", description="For sale"), unique("moved")
-    add_customer_attribute(cluster, name)
+    kinds = "Text", "Int", "Double", "Bool", "Datetime", "KeywordList"
+    others = [flag for kind in kinds for flag in (f"--name=Some{kind}", f"--type={kind}")]
+    add_customer_attribute(cluster, name, *others)
     here = await cluster.connect(name)
     async with worker(here):
         order = await resting_order(here, "order", search_attributes=CUSTOMER, memo={"gift": True})
@@ -73,18 +81,22 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
         await large.signal(Part.deliver, "x" * 450_000)
     await here.start_workflow(Nap.run, 0, id="delayed", task_queue=QUEUE, start_delay=timedelta(seconds=5))
     activity = "-n", name, "--workflow-id=order", "--activity-id=pack"
+    await here.get_async_activity_handle(task_token=await poll_slow_queue(here)).fail(RuntimeError("jammed"))
     cluster.temporal("activity", "pause", *activity)
-    cluster.temporal("activity", "update-options", *activity, "--start-to-close-timeout=2h")
+    options = "--start-to-close-timeout=2h", "--retry-maximum-attempts=5"
+    cluster.temporal("activity", "update-options", *activity, *options)
     routing = {"namespace": name, "deploymentName": "shop", "buildId": "v2", "allowNoPollers": True}
     cluster.rpc("SetWorkerDeploymentCurrentVersion", **routing)
+    cluster.rpc("SetWorkerDeploymentRampingVersion", **routing | {"buildId": "v3", "percentage": 25})
     queue = "--task-queue", SLOW_QUEUE, "--task-queue-type=activity"
     cluster.temporal("task-queue", "config", "set", "-n", name, *queue, "--queue-rps-limit=77")
     await every_second(here, "tick")
+    await every_second(here, "tock", jitter=timedelta(seconds=1))
     await every_second(here, "paused", paused=True, note="on hold")
-    before = {it.run_id: it.id async for it in here.list_workflows() if not it.id.startswith("tick")}
+    before = {it.run_id: it.id async for it in here.list_workflows() if it.id[:4] not in ("tick", "tock")}
 
     status = await export(cluster, name, temporal, "--temporal-namespace", new_name)
-    assert (status["phase"], status["schedules_copied"]) == ("exported", 2)
+    assert (status["phase"], status["schedules_copied"]) == ("exported", 3)
     with pytest.raises(RPCError):
         await order.signal(Order.note, "too late")
 
@@ -95,13 +107,17 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
             history, raise_on_replay_failure=workflow_id not in ("stuck", "large")
         )
     assert "For sale" in temporal.temporal("operator", "namespace", "describe", "-n", new_name)
-    assert "v2" in temporal.temporal("worker", "deployment", "describe", "-n", new_name, "--name=shop")
+    request = api.DescribeWorkerDeploymentRequest(namespace=new_name, deployment_name="shop")
+    routed = (await there.workflow_service.describe_worker_deployment(request)).worker_deployment_info.routing_config
+    versions = routed.current_deployment_version.build_id, routed.ramping_deployment_version.build_id
+    assert (*versions, routed.ramping_version_percentage) == ("v2", "v3", 25)
     assert "77" in temporal.temporal("task-queue", "config", "get", "-n", new_name, *queue)
     state = (await there.get_schedule_handle("paused").describe()).schedule.state
     assert (state.paused, state.note) == (True, "on hold")
     order = there.get_workflow_handle("order")
     [pending] = (await order.describe()).raw_description.pending_activities
     assert (pending.paused, pending.activity_options.start_to_close_timeout.seconds) == (True, 7200)
+    assert (pending.attempt, pending.activity_options.retry_policy.maximum_attempts) == (1, 4)
     temporal.temporal("activity", "unpause", "-n", new_name, *activity[2:])
 
     monkeypatch.setattr(Invoice, "is_broken", False)
@@ -111,7 +127,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
         assert await order.get_update_handle("where").result() == "shipped"
         # The signals of its earlier runs have not been applied to the current one.
         await there.get_workflow_handle("counter").signal(Counter.add, -1)
-        reset = ResetWorkflowExecutionRequest(
+        reset = api.ResetWorkflowExecutionRequest(
             namespace=new_name,
             workflow_execution=WorkflowExecution(workflow_id="failed"),
             workflow_task_finish_event_id=await first_task_end(there.get_workflow_handle("failed")),
@@ -121,17 +137,63 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
         expected = {"counter": 55, "failed": "billed", "stuck": "billed", "nap": "rested", "delayed": "rested"}
         assert {it: await there.get_workflow_handle(it).result() for it in expected} == expected
 
-    created = (await there.get_schedule_handle("tick").describe()).info.created_at
-
     async def has_every_time_once():
         assert [it.id async for it in there.list_workflows("Customer = 'ada'")] == ["order"]
-        ids = [it.id async for it in there.list_workflows("WorkflowId STARTS_WITH 'tick'")]
-        times = sorted(datetime.fromisoformat(it.removeprefix("tick-")) for it in ids)
+        ids = [it.id async for it in there.list_workflows(f"WorkflowId STARTS_WITH '{schedule.id}'")]
+        times = sorted(datetime.fromisoformat(it.removeprefix(f"{schedule.id}-")) for it in ids)
         assert times == [times[0] + timedelta(seconds=n) for n in range(len(times))]
-        return times[0] < created < times[-1]
+        return times[0] < (await schedule.describe()).info.created_at < times[-1]
 
-    await until(has_every_time_once, "each scheduled time to run once")
-    await there.get_schedule_handle("tick").delete()
+    for schedule in map(there.get_schedule_handle, ("tick", "tock")):
+        await until(has_every_time_once, "each scheduled time to run once")
+        await schedule.delete()
+
+
+@pytest.mark.full
+async def test_namespaces_return_to_the_temporal_they_came_from_although_its_caches_are_slow(cluster):
+    def delete_original(name):
+        temporal.temporal("operator", "namespace", "delete", "-n", name, "--yes")
+
+    async def move_here_and_back(is_renamed):
+        name = await asyncio.to_thread(temporal.create_namespace, "orders", Customer="Keyword")
+        there = await temporal.connect(name)
+        async with worker(there):
+            await resting_order(there, "order", search_attributes=CUSTOMER)
+            await counted(there, "counter", [1, 2])
+        await asyncio.to_thread(cluster.migrate, "start", name, "--temporal-address", temporal.address, "--wait")
+        await asyncio.to_thread(cluster.migrate, "cutover", name, "--quiet-for=0s", "--max-pause=30s", "--watch=1s")
+        here = await cluster.connect(name)
+        await here.get_workflow_handle("order").signal(Order.note, "here")
+        await every_second(here, "paused", paused=True)
+        page = api.ListWorkflowExecutionsRequest(namespace=name, page_size=1)
+        page.next_page_token = (await here.workflow_service.list_workflow_executions(page)).next_page_token
+
+        new_name = unique("moved") if is_renamed else name
+        async with one_export:
+            if not is_renamed:
+                await asyncio.to_thread(delete_original, name)
+            await export(cluster, name, temporal, "--temporal-namespace", new_name)
+        if is_renamed:
+            await asyncio.to_thread(delete_original, name)
+        assert len((await here.workflow_service.list_workflow_executions(page)).executions) == 1
+        return await temporal.connect(new_name)
+
+    async def has_no_deleted_namespace():
+        request = api.ListNamespacesRequest(namespace_filter={"include_deleted": True})
+        listed = await clients[0].workflow_service.list_namespaces(request)
+        return not any("-deleted-" in it.namespace_info.name for it in listed.namespaces)
+
+    one_export = asyncio.Lock()
+    with temporal_server(settings=DEFAULT_SETTINGS | {"system.namespaceCacheRefreshInterval": "10s"}) as temporal:
+        clients = await asyncio.gather(move_here_and_back(True), move_here_and_back(False))
+        # The originals have the same run ids as the copies.
+        await until(has_no_deleted_namespace, "Temporal to delete the original runs")
+        for client in clients:
+            assert [it.id async for it in client.list_workflows("Customer = 'ada'")] == ["order"]
+            async with worker(client), worker(client, SLOW_QUEUE):
+                order, counter = map(client.get_workflow_handle, ("order", "counter"))
+                await asyncio.gather(order.signal(Order.ship), counter.signal(Counter.add, -1))
+                assert (await order.result(), await counter.result()) == (["early", "late", "packed", "here"], 3)
 
 
 @pytest.mark.full
@@ -141,8 +203,7 @@ async def test_a_failed_export_leaves_the_namespace_here(cluster, temporal):
     here = await cluster.connect(name)
     async with worker(here):
         order = await resting_order(here, "order", search_attributes=CUSTOMER)
-    poll = PollActivityTaskQueueRequest(namespace=name, task_queue=TaskQueue(name=SLOW_QUEUE))
-    assert (await here.workflow_service.poll_activity_task_queue(poll)).task_token
+    assert await poll_slow_queue(here)
 
     occupied = temporal.create_namespace("occupied")
     await (await temporal.connect(occupied)).start_workflow(Part.run, id="theirs", task_queue=QUEUE)
@@ -177,6 +238,10 @@ async def test_a_failed_export_leaves_the_namespace_here(cluster, temporal):
 
 async def test_what_cannot_move_is_named_before_anything_waits(cluster, temporal):
     name = cluster.create_namespace("orders")
+    await (await cluster.connect(name)).start_workflow(Part.run, id="open", task_queue=QUEUE)
+    output = await export(cluster, name, temporal, "--max-pause=1ms", succeeds=False)
+    assert "1 open runs takes at least" in output and "allow that with --max-pause" in output
+
     start = {"activityId": "lonely", "activityType": {"name": "pack"}, "taskQueue": {"name": SLOW_QUEUE}}
     cluster.rpc("StartActivityExecution", namespace=name, requestId="once", startToCloseTimeout="60s", **start)
     output = await export(cluster, name, temporal, succeeds=False)
@@ -200,7 +265,12 @@ async def test_an_export_survives_a_restart_of_all_nodes_in_each_long_phase(clus
         if n % 4 == 0:
             await handle.terminate()
     before = {it: await events_of(here, it) for it in ids}
-    assert "--max-pause has passed" in await export(cluster, name, temporal, "--max-pause=1ms", succeeds=False)
+    busy = await here.start_workflow(Part.run, id="busy", task_queue="busy", task_timeout=timedelta(minutes=2))
+    poll = api.PollWorkflowTaskQueueRequest(namespace=name, task_queue=TaskQueue(name="busy"))
+    await here.workflow_service.poll_workflow_task_queue(poll)
+    output = await export(cluster, name, temporal, "--max-pause=2s", succeeds=False)
+    assert '--max-pause has passed, and workflow tasks are running, for example in "busy"' in output
+    await busy.terminate()
 
     def phase():
         return cluster.rpc("ListMigrations", namespace=name)["migrations"][0]["migration"]["phase"]

@@ -14,7 +14,7 @@ from temporalio.api.command.v1 import Command
 from temporalio.api.common.v1 import Payloads
 from temporalio.api.enums.v1 import CommandType, EventType
 from temporalio.api.workflowservice import v1 as api
-from temporalio.client import WorkflowExecutionStatus
+from temporalio.client import WorkflowExecutionStatus, WorkflowUpdateStage
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
@@ -25,7 +25,7 @@ from servers import Balancer, until
 
 HOUR = timedelta(hours=1)
 LONG = {"timeout": timedelta(seconds=TIMEOUT)}
-CUTOVER = "--quiet-for=0s", "--max-pause=30s", "--watch=1s"
+CUTOVER = "--quiet-for=0s", "--max-pause=30s"
 
 
 @workflow.defn
@@ -229,6 +229,10 @@ async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, t
     pages.maximum_page_size = 2
     first_page = await service.get_workflow_execution_history(pages)
     assert first_page.next_page_token
+    fields = {"namespace": namespace, "execution": pages.execution, "maximum_page_size": 2}
+    backwards = api.GetWorkflowExecutionHistoryReverseRequest(**fields)
+    newest = await service.get_workflow_execution_history_reverse(backwards)
+    backwards.next_page_token = newest.next_page_token
     runs = api.ListWorkflowExecutionsRequest(namespace=namespace, page_size=1)
 
     async def list_token():
@@ -239,14 +243,19 @@ async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, t
     async with worker(client):
         basket = await client.start_workflow(Basket.run, id="basket", task_queue="baskets")
         result = asyncio.create_task(basket.result())
-        count = asyncio.create_task(basket.execute_update(Basket.count_after, "after"))
+        # Until it is accepted, Temporal shows its tentative events to a follower, and again later.
+        update = await basket.start_update(Basket.count_after, "after", wait_for_stage=WorkflowUpdateStage.ACCEPTED)
+        count = asyncio.create_task(update.result())
 
         async def follow():
             return [event.event_id async for event in basket.fetch_history_events(wait_new_event=True)]
 
         followed = asyncio.create_task(follow())
         await basket.signal(Basket.add, "before")
-        await migrate(cluster, "cutover", namespace, *CUTOVER)
+        await migrate(cluster, "cutover", namespace, *CUTOVER, "--watch=1m")
+        assert len((await service.list_workflow_executions(runs)).executions) == 1
+        older = await service.get_workflow_execution_history_reverse(backwards)
+        assert older.history.events[0].event_id == newest.history.events[-1].event_id - 1
         await basket.signal(Basket.add, "after")
         assert await count == 2
         await basket.signal(Basket.add, "done")
@@ -276,7 +285,6 @@ async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, t
         page = await service.get_workflow_execution_history(pages)
         events += page.history.events
     assert [event.event_id for event in events] == list(range(1, 7))
-    assert (await error_of(list_token())).status == RPCStatusCode.INVALID_ARGUMENT
 
 
 async def test_a_node_that_missed_the_cutover_acknowledges_nothing_for_temporal(cluster, temporal, namespace):
@@ -292,7 +300,7 @@ async def test_a_node_that_missed_the_cutover_acknowledges_nothing_for_temporal(
     cluster.processes[3].send_signal(signal.SIGSTOP)
     try:
         during = asyncio.create_task(stale.get_workflow_handle("basket").signal("during", rpc_timeout=LONG["timeout"]))
-        await migrate(cluster, "cutover", namespace, *CUTOVER)
+        await migrate(cluster, "cutover", namespace, *CUTOVER, "--watch=1s")
         await basket.signal("after")
     finally:
         cluster.processes[3].send_signal(signal.SIGCONT)

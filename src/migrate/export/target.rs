@@ -190,7 +190,7 @@ impl Target {
             let missing = || Error::Transient("Temporal does not show the new namespace yet".into());
             let id = self.describe().await?.ok_or_else(missing)?.id;
             // Otherwise Temporal's own worker for it may poll a deleted namespace of that name for a minute.
-            self.resolve(&id).await?;
+            drop(self.resolve(&id).await);
             return Ok(id);
         };
         self.resolve(&info.id).await?;

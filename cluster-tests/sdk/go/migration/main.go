@@ -43,7 +43,8 @@ var (
 	// The activity attempts that have run.
 	attempts sync.Map
 	// Transfer N moves the amount N, so the number of transfers determines every balance.
-	started, completed atomic.Int64
+	started   atomic.Int64
+	completed [clients]atomic.Int64
 	// Temporal's import restarts the count of an activity that waits for its next attempt.
 	isLeaving   atomic.Bool
 	isStopped   atomic.Bool
@@ -210,7 +211,6 @@ func runTransfer(amount int64) {
 	check("waiting for the update of "+id, update.Get(ctx, &count))
 	checkEqual("the update's result in "+id, count, 1)
 	checkEqual("the result of "+id, result[int64](id), 2)
-	completed.Add(1)
 }
 
 func open() {
@@ -264,17 +264,24 @@ func main() {
 				})
 			}
 		case "run":
-			for range clients {
+			for number := range clients {
 				transfers.Go(func() {
 					for !isStopped.Load() {
 						runTransfer(started.Add(1))
+						completed[number].Add(1)
 					}
 				})
 			}
 		case "wait":
-			for goal := completed.Load() + clients; completed.Load() < goal; {
-				time.Sleep(50 * time.Millisecond)
+			var waits sync.WaitGroup
+			for number := range clients {
+				waits.Go(func() {
+					for before := completed[number].Load(); completed[number].Load() == before; {
+						time.Sleep(50 * time.Millisecond)
+					}
+				})
 			}
+			waits.Wait()
 		case "leave":
 			isLeaving.Store(true)
 		case "release":
