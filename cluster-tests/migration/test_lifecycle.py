@@ -10,6 +10,8 @@ from urllib.request import Request
 import pytest
 from playwright.async_api import async_playwright, expect
 from temporalio import workflow
+from temporalio.api.enums.v1 import TaskQueueType
+from temporalio.api.workflowservice import v1 as api
 from temporalio.client import (
     Schedule,
     ScheduleActionStartWorkflow,
@@ -20,9 +22,10 @@ from temporalio.client import (
     ScheduleState,
 )
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+from temporalio.worker import Worker
 
-from harness import TIMEOUT, unique
+from harness import TIMEOUT, WORKFLOW_OPTIONS, unique
+from proxy import proxy
 from servers import until
 
 QUEUE = "lifecycle"
@@ -46,8 +49,8 @@ class Collect:
         self.items.append(item)
 
 
-def worker(client):
-    return Worker(client, task_queue=QUEUE, workflows=[Collect], workflow_runner=UnsandboxedWorkflowRunner())
+def worker(client, queue=QUEUE):
+    return Worker(client, task_queue=queue, workflows=[Collect], build_id="test", **WORKFLOW_OPTIONS)
 
 
 async def begin(client, workflow_id, count=2):
@@ -88,8 +91,9 @@ class Migration:
         output = await asyncio.to_thread(self.cluster.migrate, command, self.namespace, *arguments, succeeds=succeeds)
         return json.loads(output).get("migrations", [None])[0] if succeeds else output
 
-    async def start(self, *arguments, **options):
-        return await self("start", "--temporal-address", self.temporal.address, *arguments, **options)
+    async def start(self, *arguments, via=None, rate=5000, **options):
+        address = (via or self.temporal).address
+        return await self("start", f"--temporal-address={address}", f"--rate={rate}", *arguments, **options)
 
     async def until(self, check, description):
         async def checked():
@@ -165,15 +169,20 @@ async def test_a_direct_writer_blocks_the_cutover_and_is_reported_after_it(clust
     await migrate.listed(1)
     assert direct_writers(await migrate.start("--wait")) == []
     moved = await cluster.connect(namespace, identity="moved")
-    await straggler.get_workflow_handle("order").signal("add", "direct")
     await moved.get_workflow_handle("order").signal("add", "forwarded")
+    await straggler.get_workflow_handle("order").signal("add", "direct")
+    await begin(await temporal.connect(namespace, identity="starter"), "other")
+    # Neither is hidden by a client with the same identity that has moved.
+    for identity, workflow_id in [("straggler", "order"), ("starter", "other")]:
+        await (await cluster.connect(namespace, identity=identity)).get_workflow_handle(workflow_id).signal("add", "ok")
 
-    assert "straggler" in await migrate("cutover", "--max-pause=60s", "--quiet-for=1h", succeeds=False)
+    assert "directly" in await migrate("cutover", "--max-pause=60s", "--quiet-for=1h", succeeds=False)
     status = await migrate("status")
-    assert (status["phase"], [it["subject"] for it in direct_writers(status)]) == ("copying", ["client straggler"])
+    assert status["phase"] == "copying"
+    assert [it["subject"] for it in direct_writers(status)] == ["client starter", "client straggler"]
 
-    assert direct_writers(await migrate("cutover", *PATIENT)) == []
-    assert len((await moved.get_workflow_handle("order").fetch_history()).events) == 4
+    assert direct_writers(await migrate("cutover", *PATIENT, "--watch=1m")) == []
+    assert len((await moved.get_workflow_handle("order").fetch_history()).events) == 5
     await straggler.get_workflow_handle("order").signal("add", "lost")
     [finding] = direct_writers(await migrate.until(direct_writers, "the late write"))
     assert "order" in finding["message"]
@@ -184,18 +193,30 @@ async def test_a_direct_writer_blocks_the_cutover_and_is_reported_after_it(clust
 async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(cluster, temporal, namespace, migrate):
     source = await temporal.connect(namespace)
     await begin(source, "open")
-    for name, state in [("running", ScheduleState(note="mine")), ("paused", ScheduleState(note="off", paused=True))]:
+    states = {
+        "noted": ScheduleState(note="mine"),
+        "bare": ScheduleState(),
+        "limited": ScheduleState(limited_actions=True, remaining_actions=1000),
+        "paused": ScheduleState(note="off", paused=True),
+    }
+    for name, state in states.items():
         await source.create_schedule(name, every_second(name, state))
     await migrate.start()
-    await migrate.until(lambda status: status["schedules_copied"] == 2, "the schedules")
+    await migrate.until(lambda status: status["schedules_copied"] == len(states), "the schedules")
 
-    # A worker's polls keep the schedule paused for some of its times.
+    # A worker's polls keep the schedules paused for some of their times.
     client = await cluster.connect(namespace)
-    async with Worker(client, task_queue="idle", workflows=[Collect], workflow_runner=UnsandboxedWorkflowRunner()):
+    async with worker(client, "idle"):
         assert "--max-pause" in await migrate("cutover", "--max-pause=1ms", "--quiet-for=0s", succeeds=False)
-    await ran_every_second_once(source, "running")
-    states = [(await source.get_schedule_handle(name).describe()).schedule.state for name in ["running", "paused"]]
-    assert [(state.paused, state.note) for state in states] == [(False, "mine"), (True, "off")]
+    for name, before in states.items():
+        if not before.paused:
+            await ran_every_second_once(source, name)
+        described = await source.get_schedule_handle(name).describe()
+        state = described.schedule.state
+        assert (state.paused, state.note) == (before.paused, before.note)
+        assert not before.limited_actions or state.remaining_actions + described.info.num_actions == 1000
+    for name in states:
+        await source.get_schedule_handle(name).delete()
 
     assert (await migrate("abort"))["phase"] == "forwarding"
     await client.get_workflow_handle("open").signal("add", "still forwarded")
@@ -206,19 +227,18 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
     with pytest.raises(RPCError) as error:
         await client.get_workflow_handle("open").signal("add", "refused")
     assert error.value.status == RPCStatusCode.NOT_FOUND
-    await source.get_schedule_handle("running").pause()
 
 
 async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster, temporal, namespace, migrate):
     source = await temporal.connect(namespace)
     await source.create_schedule("wordy", every_second("wordy", ScheduleState(note="n" * 990)))
-    await migrate.start("--rate=50")
+    await migrate.start(rate=1000)
     await migrate.until(lambda status: "schedule wordy" in [it["subject"] for it in status["findings"]], "the finding")
     assert "Shorten them" in await migrate("cutover", *PATIENT, succeeds=False)
     assert "schedule wordy" in cluster.cli("cluster", "status")
     await until(lambda: f'migration_blocked{{namespace="{namespace}"}} 1' in metrics(cluster), "the gauge")
 
-    await migrate.start("--rate=500")
+    await migrate.start()
     client = await cluster.connect(namespace)
     await client.get_schedule_handle("wordy").unpause(note="short")
     assert (await migrate("cutover", *PATIENT, "--watch=0s"))["findings"] == []
@@ -229,6 +249,7 @@ async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster,
     await client.get_schedule_handle("wordy").pause()
 
 
+@pytest.mark.full
 async def test_a_cutover_outlives_the_node_that_began_it(cluster, temporal, namespace, migrate):
     client = await temporal.connect(namespace)
     await begin(client, "open")
@@ -251,6 +272,53 @@ async def test_a_cutover_outlives_the_node_that_began_it(cluster, temporal, name
             await asyncio.to_thread(cluster.start_all)
 
 
+async def test_settings_that_no_listing_shows_are_taken_over(cluster, temporal, namespace, migrate):
+    with proxy(temporal) as lagging:
+        lagging.rewrite["ListWorkerDeployments"] = lambda _: b""
+        await migrate.start("--wait", via=lagging)
+        service = (await cluster.connect(namespace)).workflow_service
+        deployment = {"namespace": namespace, "deployment_name": "shop"}
+        version = deployment | {"build_id": "b1", "identity": "me", "allow_no_pollers": True}
+        await service.set_worker_deployment_current_version(api.SetWorkerDeploymentCurrentVersionRequest(**version))
+        queue = {"namespace": namespace, "task_queue_type": TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY}
+        limit = {"update_queue_rate_limit": {"rate_limit": {"requests_per_second": 7}}}
+        await service.update_task_queue_config(api.UpdateTaskQueueConfigRequest(**queue, task_queue="unused", **limit))
+        await migrate("cutover", *PATIENT, "--watch=0s")
+        await migrate.until(lambda status: status["phase"] == "completed", "the end of the watch")
+    described = await service.describe_worker_deployment(api.DescribeWorkerDeploymentRequest(**deployment))
+    assert described.worker_deployment_info.routing_config.current_deployment_version.build_id == "b1"
+    request = api.DescribeTaskQueueRequest(**queue, task_queue={"name": "unused"}, report_config=True)
+    assert (await service.describe_task_queue(request)).config.queue_rate_limit.rate_limit.requests_per_second == 7
+
+
+@pytest.mark.full
+async def test_a_copy_that_differs_is_reported_and_made_again(cluster, temporal, namespace, migrate):
+    await (await begin(await temporal.connect(namespace), "order")).signal("add", "original")
+    await migrate.listed(1)
+    with proxy(temporal) as damaging:
+        damaging.rewrite["GetWorkflowExecutionRawHistory"] = lambda it: it.replace(b"original", b"tampered")
+        await migrate.start("--wait", via=damaging)
+        damaging.rewrite.clear()
+        output = await migrate("verify", succeeds=False)
+        assert "1 different" in output and "workflow order: event 3" in output
+        assert (await migrate("verify"))["verification"]["runs_equal"] == 1
+        await migrate("abort")
+
+
+@pytest.mark.full
+async def test_copying_keeps_to_its_rate(cluster, temporal, namespace, migrate):
+    source = await temporal.connect(namespace)
+    for number in range(50):
+        await begin(source, f"order-{number}")
+    await migrate.listed(50)
+    with proxy(temporal) as counting:
+        began = time.monotonic()
+        assert (await migrate.start("--wait", via=counting, rate=10))["runs_copied"] == 50
+        # The limiter starts with one second's calls, and the command makes a few by itself.
+        assert 100 <= len(counting.calls) <= 10 * (time.monotonic() - began + 2)
+        await migrate("abort")
+
+
 async def test_only_an_empty_namespace_is_replaced(cluster, temporal, namespace, migrate):
     assert "127.0.0.1:1" in await migrate("start", "--temporal-address=127.0.0.1:1", succeeds=False)
     assert "no such namespace" in await Migration(cluster, temporal, unique("missing")).start(succeeds=False)
@@ -268,6 +336,7 @@ async def test_only_an_empty_namespace_is_replaced(cluster, temporal, namespace,
     await migrate("abort")
 
 
+@pytest.mark.full
 async def test_the_console_shows_a_migration_and_cuts_it_over(cluster, temporal, namespace, migrate):
     await begin(await temporal.connect(namespace), "open")
     await migrate.listed(1)

@@ -11,7 +11,12 @@ impl Phase {
 
     /// Returns whether nothing may happen in the namespace here, except for copying.
     pub const fn is_held(self) -> bool {
-        self.is_remote() || matches!(self, Self::ExportHeld | Self::Restoring)
+        self.is_remote() || self.is_suspended() || matches!(self, Self::ExportHeld | Self::Restoring)
+    }
+
+    /// Returns whether the cluster was restored from a backup, and cannot know who owns the namespace now.
+    pub const fn is_suspended(self) -> bool {
+        matches!(self, Self::Suspended | Self::ExportSuspended)
     }
 
     /// Returns whether the namespace is being copied from Temporal, so that forwarded calls need marks.
@@ -71,6 +76,7 @@ impl Phase {
             Self::Exported => matches!(self, Self::ExportHeld),
             Self::ExportStopped => matches!(self, Self::ExportUndoing),
             Self::Unspecified | Self::Discarding | Self::Forwarding | Self::Restoring => false,
+            Self::Suspended | Self::ExportSuspended => false,
         }
     }
 

@@ -12,8 +12,8 @@ use crate::task_queue::Scope;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// After an abort or an export: delete the namespace here, so that its calls are no longer forwarded. Temporal
-    /// keeps it.
+    /// After an abort, an export or a restore: delete the namespace here, so that its calls are no longer forwarded.
+    /// Temporal keeps it.
     #[arg(long)]
     stop_forwarding: bool,
     #[command(flatten)]

@@ -15,13 +15,17 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Most calls per second that copying makes to Temporal. It does not apply during a cutover [default: 200].
+    /// Most calls per second that copying makes to Temporal. A hundredth of them may be listings [default: 500].
     #[arg(long, value_name = "CALLS", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Read through the public API only, because Temporal's admin service is closed. `migrate plan` says what that
     /// cannot see.
     #[arg(long)]
     public_api: bool,
+    /// Continue a migration in a cluster that was restored from a backup. Temporal becomes the owner, so whatever has
+    /// happened after a cutover is lost.
+    #[arg(long)]
+    after_restore: bool,
     /// Wait until everything has been copied once.
     #[arg(long)]
     wait: bool,
@@ -38,6 +42,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         source: Some(args.temporal.endpoint()?),
         rate: args.rate.unwrap_or(0),
         public_api: args.public_api,
+        after_restore: args.after_restore,
     };
     let mut admin = target.connect(TIMEOUT).await?;
     let mut status = admin.start_migration(with_deadline(request, TIMEOUT)).await.map_err(rpc_error)?.into_inner();

@@ -11,11 +11,10 @@ use bristlecone_proto::migration::{AskGateway, GatewayReply};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::Meta;
 
-/// The writers in each of the two generations. Together they take about 4 MiB.
+/// The fingerprints in each of the two generations. Together they take about 4 MiB.
 const WRITERS_MAX: usize = 100_000;
 
 /// The number of calls in flight, by namespace id and by whether they are polls. No count is 0.
@@ -56,20 +55,14 @@ impl Forwarded {
         ForwardedCall { in_flight: self.in_flight.clone(), key }
     }
 
-    /// Remembers that the client `identity` writes to a workflow through this node. Call this before forwarding.
-    pub fn note(&self, namespace_id: &str, workflow_id: &str, identity: &str) {
+    /// Remembers the fingerprints of a write. Call this before forwarding it.
+    pub fn note(&self, fingerprints: Vec<u64>) {
         let mut generations = self.writers.lock();
         let [newer, older] = &mut *generations;
         if newer.writers.len() >= WRITERS_MAX {
             *older = std::mem::replace(newer, Generation::new());
         }
-        newer.writers.insert(Self::writer(namespace_id, workflow_id, identity));
-    }
-
-    /// Returns the hash by which an [`AskGateway`] names a writer.
-    pub fn writer(namespace_id: &str, workflow_id: &str, identity: &str) -> u64 {
-        let workflow = xxh3_64_with_seed(workflow_id.as_bytes(), xxh3_64(namespace_id.as_bytes()));
-        xxh3_64_with_seed(identity.as_bytes(), workflow)
+        newer.writers.extend(fingerprints);
     }
 }
 

@@ -113,6 +113,22 @@ pub(super) fn discarded(rows: &mut BatchBuilder, mut namespace: Namespace, now: 
     put_next_version(rows, namespace);
 }
 
+/// Changes the record in a backup that is restored. The namespace may have moved since, so the new cluster must neither
+/// serve it nor call Temporal.
+pub fn suspend(migration: &mut Migration, now: UnixNanos) {
+    let phase = match migration.phase() {
+        phase if phase.is_remote() => Phase::Suspended,
+        phase if phase.is_exporting() => Phase::ExportSuspended,
+        Phase::Watching => Phase::Completed,
+        Phase::ExportUndoing => Phase::ExportStopped,
+        _ => return,
+    };
+    migration.erase_credentials();
+    migration.has_paused_schedules = false;
+    end_cutover(migration, "the cluster was restored from a backup".into(), now);
+    enter(migration, phase, now);
+}
+
 /// Gives `namespace` the settings that a migration takes from Temporal. Archival is configured here.
 pub fn copy_settings(namespace: &mut Namespace, source: Namespace) {
     namespace.description = source.description;
@@ -151,7 +167,9 @@ fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNano
         Some(migration) if migration.phase().is_importing() => {
             (migration.endpoint, migration.options) = (wanted.endpoint, wanted.options);
         }
-        Some(migration) if migration.phase() == Phase::Forwarding => {
+        Some(migration) if matches!(migration.phase(), Phase::Forwarding | Phase::Suspended) => {
+            // The cluster that was backed up may have been lost during a cutover.
+            migration.has_paused_schedules |= migration.phase() == Phase::Suspended;
             namespace.migration = Some(first_attempt(view, Some(&*migration), wanted, Phase::Copying, now)?);
             copy_settings(&mut namespace, source);
         }
@@ -233,7 +251,7 @@ fn first_attempt(
     }))
 }
 
-/// Deletes a namespace that Temporal owns, and frees its name. No fence is needed, since shards accept no write to it.
+/// Deletes a held namespace, and frees its name. No fence is needed, since shards accept no write to it.
 fn stop_forwarding(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -242,7 +260,8 @@ fn stop_forwarding(
 ) -> Result<Namespace, Rejection> {
     let none = || reply::not_found(format!("namespace {} has no migration", namespace.name));
     let mut migration = namespace.migration.clone().ok_or_else(none)?;
-    if !migration.phase().is_remote() || migration.phase().is_importing() {
+    let phase = migration.phase();
+    if !(phase.is_remote() || phase.is_suspended()) || phase.is_importing() {
         return Err(wrong_phase(&migration, "deleted"));
     }
     if migration.has_paused_schedules {
@@ -319,6 +338,11 @@ fn abort(migration: &mut Migration, now: UnixNanos) -> Result<(), Rejection> {
         phase if phase.is_exporting() => {
             migration.failure = "the export was aborted".into();
             enter(migration, Phase::ExportUndoing, now);
+        }
+        Phase::ExportSuspended => {
+            let name = &migration.remote_namespace;
+            migration.failure = format!("it was aborted after a restore; delete its copy {name} in Temporal");
+            enter(migration, Phase::ExportStopped, now);
         }
         Phase::Discarding | Phase::Forwarding | Phase::ExportUndoing | Phase::ExportStopped => {}
         Phase::Watching | Phase::Completed => {
@@ -437,5 +461,16 @@ mod tests {
         edit(&mut migration, 0, Kind::Abort(Done {}), 0).expect("not committed yet");
         assert_eq!(step(&mut migration, 2, Phase::Sealed, Phase::Watching), Err(code::ABORTED));
         assert!(migration.has_paused_schedules);
+    }
+
+    #[test]
+    fn a_restored_migration_has_no_work_in_temporal_whatever_its_phase() {
+        for phase in (0..100).filter_map(|number| Phase::try_from(number).ok()) {
+            let has_paused_schedules = phase.is_remote();
+            let mut migration = Migration { phase: phase.into(), has_paused_schedules, ..Migration::default() };
+            suspend(&mut migration, 0);
+            assert!(!has_remote_work(&migration) && !migration.phase().is_remote(), "{phase:?}");
+            assert_eq!(migration.phase().is_held(), phase.is_held() || phase.is_exporting(), "{phase:?}");
+        }
     }
 }

@@ -23,16 +23,15 @@ use tokio::time::{Instant, sleep};
 
 use super::report::{Activity, LIST_MAX, found};
 use super::session::Session;
-use super::{Error, HISTORY_KIB_MAX, Result, call_deadline};
-use crate::source::{self, Relative, Run, Source};
+use super::{DEPLOYMENT_MARK, Error, HISTORY_KIB_MAX, QUEUE_MARK, Result, call_deadline};
+use crate::source::{self, Metadata, Relative, Run, Source};
 
 /// The pause between two passes, in which the changes of a busy workflow add up to one copy.
 const PASS_PAUSE: Duration = Duration::from_millis(500);
 const PAGE_SIZE: u32 = 500;
 /// The backlog is counted up to this number in each shard.
 const COUNT_MAX: u64 = 10_000;
-/// The entities that are copied at a time, and the same during a cutover.
-pub(super) const CONCURRENCY: usize = 8;
+/// The entities that are copied at a time during a cutover.
 pub(super) const URGENT_CONCURRENCY: usize = 48;
 /// How long an entity that cannot move is left alone.
 const REFUSED_DELAY: Duration = Duration::from_secs(10);
@@ -100,8 +99,8 @@ impl Session<'_> {
             pass.marks += page.items.len();
             let is_last = page.count <= page.items.len() as u64;
             let copies = stream::iter(page.items).map(|item| self.copy_marked(item));
-            let outcomes: Vec<_> =
-                copies.buffer_unordered(if is_urgent { URGENT_CONCURRENCY } else { CONCURRENCY }).collect().await;
+            let concurrency = if is_urgent { URGENT_CONCURRENCY } else { self.concurrency() };
+            let outcomes: Vec<_> = copies.buffer_unordered(concurrency).collect().await;
             outcomes.into_iter().for_each(|outcome| pass.add(outcome));
             if is_last {
                 break;
@@ -125,7 +124,7 @@ impl Session<'_> {
         }
         let (mark, (kind, business_id)) = (item.mark.unwrap_or_default(), EntityKind::decode(&item.encoded_id));
         let entity = self.entity(kind, business_id);
-        let outcome = self.copy(&entity, mark.runs.into_keys().collect(), mark.counter).await;
+        let outcome = self.copy(&entity, mark.runs.into_keys().collect(), mark.counter, None).await;
         let (time, refusal) = match &outcome {
             Ok(copied) => (Duration::from_secs((copied.history_bytes >> 20).min(LARGE_DELAY_SECONDS_MAX)), None),
             Err(Error::Refused { subject, message }) => {
@@ -144,12 +143,24 @@ impl Session<'_> {
     }
 
     /// Copies a schedule, or a workflow's current run and the `named` ones. `mark` is the counter that the caller has
-    /// read, or 0 if it will add a mark unless the outcome is settled.
-    pub async fn copy(&self, entity: &EntityId, named: Vec<String>, mark: u64) -> Result<Copied> {
+    /// read, or 0 if it will add a mark unless the outcome is settled. `seen` is what the copy has of the first named run.
+    pub async fn copy(
+        &self,
+        entity: &EntityId,
+        named: Vec<String>,
+        mark: u64,
+        seen: Option<ImportProgress>,
+    ) -> Result<Copied> {
         match entity.kind() {
             EntityKind::Workflow => {
+                let id = entity.business_id();
+                let deployment = id.strip_prefix(DEPLOYMENT_MARK).map(Metadata::Deployment);
+                // A workflow may have such an id too.
+                if let Some(part) = deployment.or(id.strip_prefix(QUEUE_MARK).map(Metadata::Queue)) {
+                    Box::pin(self.copy_metadata(part)).await?;
+                }
                 let workflow = Workflow { session: self, source: self.source().await?, entity, mark, run_ids: named };
-                Box::pin(workflow.copy()).await
+                Box::pin(workflow.copy(seen)).await
             }
             EntityKind::Schedule => Box::pin(self.copy_schedule(entity, mark)).await,
             EntityKind::Activity | EntityKind::NexusOperation => {
@@ -192,9 +203,13 @@ impl Session<'_> {
 }
 
 impl Workflow<'_> {
-    async fn copy(mut self) -> Result<Copied> {
+    async fn copy(mut self, seen: Option<ImportProgress>) -> Result<Copied> {
         let (session, entity) = (self.session, self.entity);
-        let local = session.inspect(entity, "").await?;
+        // In a first copy there is no current run, so what was seen says all, and saves two reads.
+        let (inspected_id, local) = match seen.filter(|seen| seen.current_run_id.is_empty()) {
+            Some(seen) => (self.run_ids.first().cloned().unwrap_or_default(), seen),
+            None => session.inspect(entity, "").await.map(|local| (local.current_run_id.clone(), local))?,
+        };
         if self.mark == 0 && local.mark.is_some() {
             return Ok(Copied::unsettled("it is marked"));
         }
@@ -218,7 +233,7 @@ impl Workflow<'_> {
         }
         if let Some(run) = current {
             let is_new = local.current_run_id != current_id;
-            let known = if is_new { session.inspect(entity, &current_id).await? } else { local };
+            let known = if inspected_id == current_id { local } else { session.inspect(entity, &current_id).await? };
             copied.add(self.copy_run(run, &known, is_new).await?);
         }
         Ok(copied)
@@ -279,6 +294,10 @@ impl Workflow<'_> {
     /// Marks the parent and the children that a closed run has affected by now, unless their copies are closed too.
     /// Temporal changes them without changing this run again.
     async fn mark_waiting(&self, run: &Run) -> Result<()> {
+        // Until a cutover, the copy of a schedule has no results.
+        if let Some(id) = run.schedule_id.as_ref().filter(|_| self.session.migration().phase().is_cutting_over()) {
+            self.session.mark(&self.session.entity(EntityKind::Schedule, id), Vec::new()).await?;
+        }
         let mut waiting = Vec::new();
         for relative in run.relatives() {
             let known =

@@ -10,14 +10,14 @@ use bristlecone_machine::time::{duration_nanos, timestamp};
 use bristlecone_proto::migration::{AskGateway, Migration, Phase};
 use bristlecone_proto::node::migration_change::{Advance, Kind};
 use bristlecone_storage::runtime::UnixNanos;
-use futures::future::{join, try_join};
+use futures::future::join;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::report::{shortened, time_of};
 use super::session::{LAG_NANOS_MAX, Session};
 use super::sweep::Compared;
 use super::{Error, Result, call_deadline};
-use crate::source::Listing;
+use crate::source::{Listing, Metadata};
 
 /// How often a cutover is begun if leaders fail during it.
 const ATTEMPTS_MAX: u32 = 4;
@@ -115,7 +115,9 @@ impl Attempt<'_> {
         session.mark_schedules(false).await;
         session.patiently(|| session.pass(true)).await;
         // A schedule remembers only its last ten runs.
-        session.copy_listed(Listing::StartedSince(timestamp(compared.saturating_sub(LAG_NANOS_MAX)))).await;
+        session.copy_listed(Listing::ScheduledSince(timestamp(compared.saturating_sub(LAG_NANOS_MAX)))).await;
+        // From here on, only marked deployments and queues are read, so the pause does not grow with their number.
+        session.patiently(|| session.copy_metadata(Metadata::All)).await;
         for _ in 0..CATCH_UP_PASSES_MAX {
             let began = Instant::now();
             let pass = session.patiently(|| session.pass(true)).await;
@@ -151,14 +153,10 @@ impl Attempt<'_> {
         self.advance(Phase::Draining, Phase::Paused).await?;
         self.await_calls(true, WRITES_TIMEOUT.min(self.pause_max / 4)).await;
         self.advance(Phase::Paused, Phase::Sealed).await?;
-        // A gateway acknowledges a change of settings only if it then sees an earlier phase.
+        // A gateway acknowledges a change of the namespace only if it then sees an earlier phase.
         let fence = || async { Ok(session.ctx.data.fence_shards(&session.id, call_deadline()).await?) };
         join(session.patiently(fence), session.patiently(|| session.refresh())).await;
-        let metadata = async {
-            session.patiently(|| session.copy_metadata()).await;
-            Ok::<(), Error>(())
-        };
-        try_join(metadata, self.empty_marks(obstacle)).await.map(drop)
+        self.empty_marks(obstacle).await
     }
 
     async fn empty_marks(&self, obstacle: &mut Option<String>) -> Result<()> {

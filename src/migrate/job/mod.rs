@@ -1,13 +1,14 @@
 //! Copies namespaces from Temporal, and cuts them over. `docs/internals/migration.md` explains why that is safe.
 //!
 //! # Contract
-//! The job runs on the metadata leader, and is idle in a held cluster and in a clone. All of its progress is in the
-//! migration's record, the copies and their marks, so any of its futures may be dropped at any time.
+//! The job runs on the metadata leader, and is idle in a held cluster. All of its progress is in the migration's
+//! record, the copies and their marks, so any of its futures may be dropped at any time.
 //!
 //! The larger steps are boxed. Otherwise each level of nesting has them in its stack frame, and the stack overflows.
 
 mod copier;
 mod cutover;
+mod fingerprint;
 mod report;
 mod schedules;
 mod session;
@@ -32,10 +33,16 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+pub use self::fingerprint::Writer;
 use self::session::Session;
 pub use self::status::{sample, summary, warnings};
 use crate::source;
 use crate::temporal::Dialer;
+
+/// A change of a worker deployment marks the workflow id that is this and its name. Temporal's listing may lack it.
+pub const DEPLOYMENT_MARK: &str = "bristlecone-deployment:";
+/// The same for the configuration of a task queue, which Temporal cannot list at all.
+pub const QUEUE_MARK: &str = "bristlecone-task-queue:";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -150,7 +157,7 @@ fn assignment(view: &MetaView, namespace: &Namespace) -> Option<Assignment> {
     let migration = namespace.migration.as_deref().filter(|_| namespace.deleted.is_none())?;
     let phase = migration.phase();
     let has_work = phase.is_importing() || phase == Phase::Watching || migration.has_paused_schedules;
-    (has_work && !view.is_held() && !view.is_clone()).then(|| Assignment {
+    (has_work && !view.is_held()).then(|| Assignment {
         endpoint: migration.endpoint.clone().unwrap_or_default(),
         options: migration.options.unwrap_or_default(),
         started: migration.started.unwrap_or_default(),

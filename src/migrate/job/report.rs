@@ -13,11 +13,13 @@ use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::{Instant, sleep};
 
 use super::session::Session;
-use super::sweep::Copies;
 use super::writers::Suspect;
 use super::{Error, RETRY_PAUSE, Result};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Counting the copies scans them all, so it is followed by a pause of this multiple of its duration.
+const COUNT_PAUSE_FACTOR: u32 = 20;
+const COUNT_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// An error is reported once it has lasted longer than an election.
 const ERROR_GRACE: Duration = Duration::from_secs(3);
 /// A requested cutover is given up after this long with errors, so that it does not begin when nobody expects it.
@@ -47,8 +49,8 @@ pub(super) struct Board {
     pub differences: Vec<Finding>,
     /// The latest write of each direct writer, the most recent first.
     pub writers: Vec<Finding>,
-    /// The writes that may be direct, by the hash of their writer.
-    pub suspects: BTreeMap<u64, Suspect>,
+    /// The writes that may be direct, by their fingerprints.
+    pub suspects: BTreeMap<[u64; 2], Suspect>,
     /// The latest error of each activity, and since when it has been failing.
     errors: BTreeMap<Activity, (String, Instant)>,
 }
@@ -91,8 +93,14 @@ impl Board {
 impl Session<'_> {
     /// Reports every two seconds.
     pub async fn keep_reporting(&self) -> Infallible {
+        let mut next_count = Instant::now();
         loop {
             sleep(REPORT_INTERVAL).await;
+            let began = Instant::now();
+            if began >= next_count && self.migration().phase() == Phase::Copying {
+                self.count_copies().await;
+                next_count = Instant::now() + (began.elapsed() * COUNT_PAUSE_FACTOR).min(COUNT_PAUSE_MAX);
+            }
             // The meta group commits one change at a time, and a cutover must not wait for a report.
             if !self.migration().phase().pauses_writes()
                 && let Err(error) = self.report().await
@@ -106,12 +114,6 @@ impl Session<'_> {
     pub async fn report(&self) -> Result<()> {
         self.confirm_writers().await;
         let migration = self.migration();
-        if migration.phase().is_importing()
-            && let (Ok(runs), Ok(schedules)) = (self.count(Copies::Runs).await, self.count(Copies::Schedules).await)
-        {
-            let progress = &mut self.board.lock().progress;
-            (progress.runs_copied, progress.schedules_copied) = (runs, schedules);
-        }
         let (report, lasting_error) = {
             let board = self.board.lock();
             (board.report(), board.error_older_than(CUTOVER_PATIENCE))

@@ -9,12 +9,15 @@ use std::collections::BTreeSet;
 use bristlecone_engine::routing::ImportMode;
 use bristlecone_machine::time::{NANOS_PER_MS, nanos, timestamp};
 use bristlecone_proto::EntityKind;
-use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::entity::{EntityId, ImportSchedule};
+use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::Done;
 use bristlecone_proto::node::migration_change::Kind;
-use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, SchedulePatch, ScheduleState};
+use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy as Overlap;
+use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, Schedule, SchedulePatch, ScheduleState};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    DescribeScheduleResponse, PatchScheduleRequest, PatchScheduleResponse,
+    DescribeScheduleResponse, ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,
+    PatchScheduleRequest, PatchScheduleResponse, UpdateScheduleRequest, UpdateScheduleResponse,
 };
 use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
@@ -25,17 +28,21 @@ use super::copier::{Copied, URGENT_CONCURRENCY, subject};
 use super::session::Session;
 use super::sweep::Copies;
 use super::{Error, Result};
-use crate::source::{Relative, Source};
+use crate::source::{Relative, Source, has_manual_actions};
 
 /// The notes of a schedule that a cutover paused are this, a time in Unix milliseconds, `): ` and the former notes.
 const PAUSED: &str = "Paused for a move to Bristlecone (";
 /// Follows the time if actions were waiting for a running one.
 const BUFFERED: &str = ", buffered";
-/// The same between the two steps that resume it, with a second time: when the first step was taken.
+/// The same once it runs again, with the first time that it may have missed, and when it was resumed.
 const RESUMING: &str = "Resuming after a move to Bristlecone (";
+/// The same with a range of missed times that have been deducted from its remaining actions.
+const BACKFILLING: &str = "Backfill after a move to Bristlecone (";
+/// There are up to four steps, and one is repeated if the schedule takes an action meanwhile.
+const RESUME_STEPS_MAX: usize = 8;
 /// How many of its latest actions a schedule shows.
 const RECENT_ACTIONS: usize = 10;
-/// Temporal cannot resume a schedule without notes.
+/// A patch cannot leave a schedule without notes, so an update removes these.
 const RESUMED: &str = "Resumed after an attempt to move to Bristlecone";
 /// The longest former notes. Temporal allows 1,000 bytes in all.
 const NOTES_BYTES_MAX: usize = 930;
@@ -74,13 +81,13 @@ impl Session<'_> {
             self.ctx.router.remove_copy(entity, "", mark).await?;
             return Ok(Copied::default());
         };
-        let notes = pause_notes(&description, now);
-        if notes.as_ref().is_some_and(|(_, former_bytes)| *former_bytes > NOTES_BYTES_MAX) {
+        let pause = pause_notes(&description, now);
+        if pause.as_ref().is_some_and(|(_, former_bytes)| *former_bytes > NOTES_BYTES_MAX) {
             let message = format!("a cutover could not restore its notes. Shorten them to {NOTES_BYTES_MAX} bytes.");
             return Err(Error::Refused { subject: subject(entity), message });
         }
-        if let Some((pause, _)) = notes.filter(|_| self.migration().phase().is_cutting_over()) {
-            self.patch(&source, id, SchedulePatch { pause, ..SchedulePatch::default() }).await?;
+        if let Some((pause, _)) = pause.filter(|_| self.migration().phase().is_cutting_over()) {
+            self.patch(&source, id, &description, SchedulePatch { pause, ..SchedulePatch::default() }).await?;
             match source.read_schedule(id).await? {
                 Some(paused) if pause_notes(&paused, now).is_none() => description = paused,
                 _ => return Ok(Copied::unsettled("Temporal has not paused it yet")),
@@ -88,8 +95,17 @@ impl Session<'_> {
         }
         let processed = undo_pause(&mut description).unwrap_or(now);
         self.mark_started(&description).await?;
-        let schedule = source.import_schedule(id, description, timestamp(processed)).await?;
+        source.check_schedule(id, &description).await?;
+        let (description, processed) = (Some(description), Some(timestamp(processed)));
+        let mut schedule = ImportSchedule { description, processed, ..ImportSchedule::default() };
+        // A cutover copies every schedule again, so earlier copies can do without the rest.
+        let phase = self.migration().phase();
+        if phase.is_cutting_over() {
+            source.complete_schedule(id, &mut schedule).await?;
+        }
+        let may_act = phase != Phase::Sealed && has_manual_actions(&schedule);
         match self.ctx.router.import_schedule(entity, ImportMode::Copy { mark }, schedule).await {
+            Ok(()) if may_act => Ok(Copied::unsettled("its triggers and backfills run even while it is paused")),
             Ok(()) => Ok(Copied::default()),
             Err(rejection) => Copied::rejected(entity, rejection),
         }
@@ -102,39 +118,80 @@ impl Session<'_> {
         self.change(attempt, Kind::ResumedSchedules(Done {})).await
     }
 
-    /// Resumes a schedule, and then backfills the times that it has missed. Only the resumed schedule shows where they
-    /// end, so its notes record the first step until the second.
+    /// Takes the steps that resume a schedule. Each is one write, which also changes the notes.
     async fn resume_schedule(&self, entity: EntityId) -> Result<()> {
         let (source, id) = (self.source().await?, entity.business_id());
-        let Some(mut description) = source.read_schedule(id).await? else { return Ok(()) };
-        if let Some(processed) = undo_pause(&mut description) {
-            let processed_ms = processed.max(last_action(&description)) / NANOS_PER_MS;
-            let now_ms = self.ctx.clock.wall() / NANOS_PER_MS;
-            let unpause = format!("{RESUMING}{processed_ms} {now_ms}): {}", state_of(&description).notes);
-            self.patch(&source, id, SchedulePatch { unpause, ..SchedulePatch::default() }).await?;
-            description = source.read_schedule(id).await?.unwrap_or_default();
-            if undo_pause(&mut description).is_some() {
-                return Err(Error::Failed(format!("Temporal has not resumed schedule {id} yet")));
+        for _ in 0..RESUME_STEPS_MAX {
+            let Some(description) = source.read_schedule(id).await? else { return Ok(()) };
+            let (mut state, mut unpaused) = (state_of(&description), description.clone());
+            if let Some(processed) = undo_pause(&mut unpaused) {
+                // Only the resumed schedule shows where the missed times end.
+                let times = [processed.max(last_action(&description)) + NANOS_PER_MS, self.ctx.clock.wall()];
+                let unpause = notes(RESUMING, times, &state_of(&unpaused).notes);
+                self.patch(&source, id, &description, SchedulePatch { unpause, ..SchedulePatch::default() }).await?;
+            } else if state.paused {
+                return Ok(());
+            } else if let Some(([first, resumed], former)) = parse_notes(RESUMING, &state.notes) {
+                let missed = [first, last_missed(&description, first, resumed)];
+                if !state.limited_actions {
+                    self.patch(&source, id, &description, backfill(missed, former)).await?;
+                    continue;
+                }
+                // Temporal does not count a backfill towards the limit.
+                let times = affordable(&source, id, &description, missed).await?;
+                let range = times.first().zip(times.last()).map_or([0, 0], |(first, last)| [*first, *last]);
+                state.remaining_actions -= i64::try_from(times.len()).unwrap_or(0);
+                state.notes = notes(BACKFILLING, range, former);
+                self.set_state(&source, id, description, state).await?;
+            } else if let Some((missed, former)) = parse_notes(BACKFILLING, &state.notes) {
+                self.patch(&source, id, &description, backfill(missed, former)).await?;
+            } else if state.notes == RESUMED {
+                self.set_state(&source, id, description, ScheduleState { notes: String::new(), ..state }).await?;
+            } else {
+                return Ok(());
             }
         }
-        match backfill(&description) {
-            Some(patch) => self.patch(&source, id, patch).await,
-            None => Ok(()),
-        }
+        Err(Error::Failed(format!("Temporal has not resumed schedule {id} yet")))
     }
 
-    async fn patch(&self, source: &Source, schedule_id: &str, patch: SchedulePatch) -> Result<()> {
+    async fn patch(
+        &self,
+        source: &Source,
+        schedule_id: &str,
+        known: &DescribeScheduleResponse,
+        patch: SchedulePatch,
+    ) -> Result<()> {
         // Temporal ignores a repetition, such as that of a deposed leader, which would backfill twice.
-        let notes = format!("{}{}", patch.pause, patch.unpause);
-        let step = format!("{} {} {schedule_id} {notes}", self.started(), self.migration().attempt);
+        let request_id = request_id(&(schedule_id, state_of(known).notes, &patch.pause, &patch.unpause));
         let request = PatchScheduleRequest {
             namespace: self.name.clone(),
             schedule_id: schedule_id.to_owned(),
             patch: Some(patch),
             identity: IDENTITY.to_owned(),
-            request_id: uuid::Uuid::from_u128(xxh3_128(step.as_bytes())).to_string(),
+            request_id,
         };
         source.client().workflow::<PatchScheduleResponse>("PatchSchedule", &request).await?;
+        Ok(())
+    }
+
+    /// Replaces the state of a schedule. This has no effect if it has changed since it was `known`.
+    async fn set_state(
+        &self,
+        source: &Source,
+        schedule_id: &str,
+        known: DescribeScheduleResponse,
+        state: ScheduleState,
+    ) -> Result<()> {
+        let request = UpdateScheduleRequest {
+            namespace: self.name.clone(),
+            schedule_id: schedule_id.to_owned(),
+            request_id: request_id(&(schedule_id, &known.conflict_token, &state)),
+            schedule: known.schedule.map(|schedule| Schedule { state: Some(state), ..schedule }),
+            conflict_token: known.conflict_token,
+            identity: IDENTITY.to_owned(),
+            ..UpdateScheduleRequest::default()
+        };
+        source.client().workflow::<UpdateScheduleResponse>("UpdateSchedule", &request).await?;
         Ok(())
     }
 
@@ -179,25 +236,68 @@ fn undo_pause(description: &mut DescribeScheduleResponse) -> Option<UnixNanos> {
     Some(if has_dropped && last > 0 { last } else { processed })
 }
 
-/// If a schedule has just been resumed, returns the patch that backfills what it missed and restores its notes.
-fn backfill(description: &DescribeScheduleResponse) -> Option<SchedulePatch> {
-    let (state, info) = (state_of(description), description.info.clone().unwrap_or_default());
-    let (record, former) = state.notes.strip_prefix(RESUMING).filter(|_| !state.paused)?.split_once("):")?;
-    let mut times = record.split(' ').map(|ms| ms.parse::<i64>().ok()?.checked_mul(NANOS_PER_MS));
-    let (first, resumed) = (times.next()??.checked_add(NANOS_PER_MS)?, times.next()??);
+/// Returns the end of the times from `first` on that a schedule has missed before it was `resumed`.
+fn last_missed(description: &DescribeScheduleResponse, first: UnixNanos, resumed: UnixNanos) -> UnixNanos {
+    let info = description.info.clone().unwrap_or_default();
     let recent = info.recent_actions.iter().filter_map(|action| action.schedule_time.as_ref().map(nanos));
     let since: Vec<UnixNanos> = recent.filter(|time| *time >= first).collect();
     let next = since.iter().copied().chain(info.future_action_times.first().map(nanos)).min();
-    let last = next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS);
+    next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS)
+}
+
+/// Returns the times in a range at which a backfill starts a run, as far as the schedule's remaining actions go.
+async fn affordable(
+    source: &Source,
+    schedule_id: &str,
+    description: &DescribeScheduleResponse,
+    [first, last]: [UnixNanos; 2],
+) -> Result<Vec<UnixNanos>> {
+    let (schedule, info) = (description.schedule.clone().unwrap_or_default(), description.info.clone());
+    let (is_running, waiting) = info.map_or((false, 0), |it| (!it.running_workflows.is_empty(), it.buffer_size));
+    let starts_max = match schedule.policies.unwrap_or_default().overlap_policy() {
+        Overlap::AllowAll | Overlap::BufferAll => i64::MAX,
+        Overlap::Unspecified | Overlap::Skip => i64::from(!is_running),
+        Overlap::BufferOne | Overlap::CancelOther | Overlap::TerminateOther => i64::from(waiting == 0),
+    };
+    let count = usize::try_from(starts_max.min(state_of(description).remaining_actions)).unwrap_or(0);
+    if first > last || count == 0 {
+        return Ok(Vec::new());
+    }
+    let request = ListScheduleMatchingTimesRequest {
+        namespace: source.client().namespace().to_owned(),
+        schedule_id: schedule_id.to_owned(),
+        start_time: Some(timestamp(first - NANOS_PER_MS)),
+        end_time: Some(timestamp(last)),
+    };
+    let times: ListScheduleMatchingTimesResponse =
+        source.client().workflow("ListScheduleMatchingTimes", &request).await?;
+    Ok(times.start_time.iter().take(count).map(nanos).collect())
+}
+
+/// Returns the patch that backfills a range, which may be empty, and restores the `former` notes.
+fn backfill([first, last]: [UnixNanos; 2], former: &str) -> SchedulePatch {
     let (start_time, end_time) = (Some(timestamp(first)), Some(timestamp(last)));
     let missed = BackfillRequest { start_time, end_time, ..BackfillRequest::default() };
-    let former = former.strip_prefix(' ').unwrap_or(former);
-    Some(SchedulePatch {
+    SchedulePatch {
         unpause: if former.is_empty() { RESUMED } else { former }.to_owned(),
-        // A backfill would not count towards a limit on the actions.
-        backfill_request: Vec::from_iter((first <= last && !state.limited_actions).then_some(missed)),
+        backfill_request: Vec::from_iter((0 < first && first <= last).then_some(missed)),
         ..SchedulePatch::default()
-    })
+    }
+}
+
+fn notes(prefix: &str, [first, second]: [UnixNanos; 2], former: &str) -> String {
+    format!("{prefix}{} {}): {former}", first / NANOS_PER_MS, second / NANOS_PER_MS)
+}
+
+/// Returns the times and the former notes, if [`notes`] made `text` with this prefix.
+fn parse_notes<'a>(prefix: &str, text: &'a str) -> Option<([UnixNanos; 2], &'a str)> {
+    let (record, former) = text.strip_prefix(prefix)?.split_once("):")?;
+    let mut times = record.split(' ').map(|ms| ms.parse::<i64>().ok()?.checked_mul(NANOS_PER_MS));
+    Some(([times.next()??, times.next()??], former.strip_prefix(' ').unwrap_or(former)))
+}
+
+fn request_id(step: &impl std::fmt::Debug) -> String {
+    uuid::Uuid::from_u128(xxh3_128(format!("{step:?}").as_bytes())).to_string()
 }
 
 fn state_of(description: &DescribeScheduleResponse) -> ScheduleState {

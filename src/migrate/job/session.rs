@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bristlecone_base::rate_limit::RateLimiter;
 use bristlecone_engine::metadata::Meta;
@@ -20,16 +21,23 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
+use tonic::{Code, Status};
 
-use super::copier::Delay;
+use super::copier::{Delay, URGENT_CONCURRENCY};
 use super::report::{Activity, Board};
 use super::{Assignment, Context, Error, RETRY_PAUSE, Result, call_deadline};
-use crate::source::Source;
-use crate::temporal::{Call, Client, Temporal};
+use crate::source::{Metadata, Source};
+use crate::temporal::{Call, Client, Temporal, is_transient};
 
 /// How far Temporal's listings and its clock may be behind: ten minutes.
 pub(super) const LAG_NANOS_MAX: i64 = 600_000_000_000;
+/// The beginnings of the methods that read Temporal's visibility store. By default it allows ten of them per second,
+/// which the applications need too.
+const LISTINGS: [&str; 4] = ["/ListWorkflowExecutions", "/ListSchedules", "/ListWorkerDeployments", "/Count"];
+const CALLS_PER_LISTING: f64 = 100.0;
+const LISTING_RATE_MIN: f64 = 2.0;
+/// The pauses before a call that one of Temporal's limits has rejected is made again.
+const BACKOFF_MS: [u64; 5] = [100, 200, 500, 1_000, 2_000];
 
 /// One leader's work on one namespace.
 pub(super) struct Session<'a> {
@@ -45,13 +53,15 @@ pub(super) struct Session<'a> {
     pub closed_listed: Mutex<Option<UnixNanos>>,
     assignment: Assignment,
     source: Mutex<Option<Source>>,
+    metadata_turn: tokio::sync::Mutex<()>,
 }
 
-/// Limits the rate of calls, except while a cutover has paused schedules.
+/// Limits the rate of calls. While a cutover has paused schedules, it limits only that of listings.
 #[derive(Debug)]
 struct Throttled {
     connection: Arc<dyn Temporal>,
-    limiter: RateLimiter,
+    calls: RateLimiter,
+    listings: RateLimiter,
     meta: Meta,
     namespace_id: String,
 }
@@ -68,6 +78,7 @@ impl<'a> Session<'a> {
             closed_listed: Mutex::default(),
             assignment,
             source: Mutex::default(),
+            metadata_turn: tokio::sync::Mutex::default(),
         }
     }
 
@@ -164,19 +175,28 @@ impl<'a> Session<'a> {
         Ok(source)
     }
 
-    /// Copies the worker deployments and the configurations of task queues.
-    pub async fn copy_metadata(&self) -> Result<()> {
+    /// Copies worker deployments or the configurations of task queues.
+    pub async fn copy_metadata(&self, part: Metadata<'_>) -> Result<()> {
+        // They have no version, so an older reading must not be written after a newer one.
+        let _turn = self.metadata_turn.lock().await;
         let (source, view) = (self.source().await?, self.ctx.meta.view());
-        for change in source.metadata_changes(&view).await? {
+        for change in source.metadata_changes(&view, part).await? {
             Box::pin(self.ctx.meta.call(change, call_deadline())).await?;
         }
         Ok(())
     }
 
+    /// Returns how many runs to read at a time, so that the rate is the limit even if Temporal takes 30 ms per call.
+    pub fn concurrency(&self) -> usize {
+        (self.assignment.options.rate as usize / 32).clamp(2, URGENT_CONCURRENCY)
+    }
+
     fn connect(&self) -> Result<Client> {
+        let rate = f64::from(self.assignment.options.rate.max(1));
         let throttled = Throttled {
             connection: self.ctx.dialer.dial(&self.assignment.endpoint)?,
-            limiter: RateLimiter::new(f64::from(self.assignment.options.rate.max(1)), Instant::now()),
+            calls: RateLimiter::new(rate, Instant::now()),
+            listings: RateLimiter::new((rate / CALLS_PER_LISTING).max(LISTING_RATE_MIN), Instant::now()),
             meta: self.ctx.meta.clone(),
             namespace_id: self.id.clone(),
         };
@@ -184,16 +204,35 @@ impl<'a> Session<'a> {
     }
 }
 
+impl Throttled {
+    async fn attempt(&self, call: Call) -> std::result::Result<Bytes, Status> {
+        let is_urgent = {
+            let view = self.meta.view();
+            let migration = view.namespace_by_id(&self.namespace_id).and_then(|it| it.record.migration.as_deref());
+            migration.is_some_and(|migration| migration.has_paused_schedules)
+        };
+        if !is_urgent {
+            self.calls.acquire().await;
+        }
+        if LISTINGS.iter().any(|method| call.path.contains(method)) {
+            self.listings.acquire().await;
+        }
+        self.connection.call(call).await
+    }
+}
+
 impl Temporal for Throttled {
     fn call(&self, call: Call) -> BoxFuture<'_, std::result::Result<Bytes, Status>> {
-        let view = self.meta.view();
-        let migration = view.namespace_by_id(&self.namespace_id).and_then(|entry| entry.record.migration.as_deref());
-        let is_urgent = migration.is_some_and(|migration| migration.has_paused_schedules);
         async move {
-            if !is_urgent {
-                self.limiter.acquire().await;
+            for pause in BACKOFF_MS {
+                match self.attempt(call.clone()).await {
+                    Err(status) if status.code() == Code::ResourceExhausted && is_transient(&status) => {
+                        sleep(Duration::from_millis(pause)).await;
+                    }
+                    outcome => return outcome,
+                }
             }
-            self.connection.call(call).await
+            self.attempt(call).await
         }
         .boxed()
     }

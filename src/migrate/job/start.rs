@@ -4,19 +4,19 @@ use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::migration::{Migration, Options, StartMigrationRequest};
+use bristlecone_proto::migration::{Migration, Options, Phase, StartMigrationRequest};
 use bristlecone_proto::node::migration_change::{Begin, Kind};
 use bristlecone_proto::node::{DeleteNamespace, meta_call};
 use bristlecone_proto::record::{FormerNamespace, Namespace};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use tokio::time::{Instant, timeout_at};
 
-use super::Context;
+use super::{Context, summary};
 use crate::source::{self, Source};
 use crate::temporal::Client;
 
-/// The default of `Options.rate`.
-const RATE_DEFAULT: u32 = 200;
+/// The default of `Options.rate`: a fifth of what one of Temporal's frontends allows by default.
+const RATE_DEFAULT: u32 = 500;
 /// How long a namespace that is being replaced can be undeleted if this node fails meanwhile: a day.
 const UNDELETE_NANOS: i64 = 86_400_000_000_000;
 
@@ -30,6 +30,13 @@ impl Context {
         self.meta.catch_up().await?;
         self.meta.view().require(Feature::Migration, "a migration")?;
         self.check_runs()?;
+        let local = self.meta.view().namespace(&request.namespace).map(|entry| entry.record.clone());
+        if let Some(known) = local.as_ref().and_then(|local| local.migration.as_deref())
+            && known.phase().is_suspended()
+            && !(request.after_restore && known.phase() == Phase::Suspended)
+        {
+            return Err(reply::failed_precondition(summary(known)));
+        }
         let endpoint = request.source.unwrap_or_default();
         let connection = self.dialer.dial(&endpoint).map_err(|status| reply::invalid_argument(status.message()))?;
         let unreadable = |problem: String| {
@@ -49,7 +56,6 @@ impl Context {
             created: Some(timestamp(self.clock.wall())),
             ..source.namespace().clone()
         };
-        let local = self.meta.view().namespace(&namespace.name).map(|entry| entry.record.clone());
         let replaces = match local.filter(|local| local.id != namespace.id) {
             Some(local) => self.retire(local, deadline).await?,
             None => String::new(),

@@ -35,6 +35,16 @@ pub fn summary(migration: &Migration) -> String {
             "The migration was aborted, but calls are still forwarded. Point all clients and workers at Temporal, \
              and then run `bristlecone migrate abort --stop-forwarding`.",
         ),
+        Phase::Suspended => format!(
+            "This cluster was restored from a backup in which Temporal at {address} owned the namespace. If it was cut \
+             over later, Temporal is outdated: restore a later point. Otherwise continue with `bristlecone migrate \
+             start --after-restore`, or delete the copy with `bristlecone migrate abort --stop-forwarding`."
+        ),
+        Phase::ExportSuspended => format!(
+            "This cluster was restored from a backup taken during an export. If Temporal at {address} has taken over, \
+             delete the namespace here with `bristlecone migrate abort --stop-forwarding`. Otherwise serve it here \
+             with `bristlecone migrate abort`."
+        ),
         Phase::ExportCopying => local(&format!("Its closed runs are being exported to Temporal at {address}.")),
         Phase::ExportDraining | Phase::ExportQuiescing => local("The export is waiting for running tasks to end."),
         Phase::ExportHeld => local("Calls wait while the export copies the open runs."),
@@ -70,7 +80,7 @@ pub fn sample(gauges: &mut SampledGauges, view: &MetaView, now: UnixNanos) {
         if late_write(migration, now).is_some() {
             set("migration_late_writes", 1.0);
         }
-        if phase.is_importing() || phase.is_exporting() || migration.has_paused_schedules {
+        if is_unfinished(migration) {
             set("migration_runs_total", progress.runs_total as f64);
             set("migration_runs_copied", progress.runs_copied as f64);
             set("migration_backlog", progress.backlog as f64);
@@ -80,11 +90,18 @@ pub fn sample(gauges: &mut SampledGauges, view: &MetaView, now: UnixNanos) {
     }
 }
 
+fn is_unfinished(migration: &Migration) -> bool {
+    let phase = migration.phase();
+    phase.is_importing() || phase.is_exporting() || phase.is_suspended() || migration.has_paused_schedules
+}
+
 /// Returns what keeps a migration from making progress.
 fn obstacle(migration: &Migration) -> Option<String> {
-    let phase = migration.phase();
-    if !(phase.is_importing() || phase.is_exporting() || migration.has_paused_schedules) {
+    if !is_unfinished(migration) {
         return None;
+    }
+    if migration.phase().is_suspended() {
+        return Some(summary(migration));
     }
     let error = migration.progress.as_ref().map(|progress| progress.error.clone()).filter(|error| !error.is_empty());
     let refused = migration.findings.iter().find(|finding| finding.kind() == Kind::Refused);

@@ -10,25 +10,25 @@ use std::time::Duration;
 use bristlecone_machine::schedule::{NAMESPACE_DIVISION, WORKFLOW_TYPE};
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::EntityKind;
-use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::entity::{EntityId, ImportProgress};
 use bristlecone_proto::migration::{Cutover, Migration, finding};
 use bristlecone_proto::record::Visibility;
 use bristlecone_query::Filter;
 use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::copier::{CONCURRENCY, URGENT_CONCURRENCY};
+use super::copier::URGENT_CONCURRENCY;
 use super::report::{LIST_MAX, found, message_of};
 use super::session::{LAG_NANOS_MAX, Session};
 use super::{Error, Result, call_deadline};
-use crate::source::{Listed, Listing};
+use crate::source::{Listed, Listing, Metadata};
 
 /// The pause after a sweep is this multiple of its duration, and at least [`PAUSE_MIN`].
 pub(super) const PAUSE_FACTOR: u32 = 4;
 pub(super) const PAUSE_MIN: Duration = Duration::from_secs(3);
-/// How often the record is checked for a request during that pause.
+/// How often the record is checked for a request.
 const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PAGE_SIZE: u32 = 500;
 const OPEN_RUNS: &str = "ExecutionStatus IN ('Running', 'Paused')";
@@ -53,8 +53,14 @@ impl Session<'_> {
     pub async fn sweep_until_cutover(&self) -> Compared {
         loop {
             let (migration, began, timer) = (self.migration(), self.ctx.clock.wall(), Instant::now());
-            self.sweep().await;
-            let resume_at = Instant::now() + (timer.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN);
+            // A request needs a sweep that began after it, so it does not wait for this one.
+            let yields = !has_request(&migration) && self.board.lock().progress.is_first_pass_done;
+            tokio::select! {
+                biased;
+                () = self.sweep() => {}
+                () = self.requested(), if yields => continue,
+            }
+            let pause = (timer.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN);
             if let Some(request) = migration.verification.as_ref().filter(|request| request.finished.is_none()) {
                 self.verify(migration.attempt, request.number).await;
             }
@@ -62,14 +68,19 @@ impl Session<'_> {
                 return Compared { request, began };
             }
             self.patiently(|| self.report()).await;
-            while Instant::now() < resume_at && !has_request(&self.migration()) {
-                sleep(REQUEST_CHECK_INTERVAL).await;
-            }
+            let _ = timeout(pause, self.requested()).await;
+        }
+    }
+
+    async fn requested(&self) {
+        while !has_request(&self.migration()) {
+            sleep(REQUEST_CHECK_INTERVAL).await;
         }
     }
 
     async fn sweep(&self) {
         let began = self.ctx.clock.wall();
+        let is_first = !self.board.lock().progress.is_first_pass_done;
         self.patiently(|| self.refresh()).await;
         self.count_runs().await;
         // Temporal's listings do not show that an open run has changed, or that a run was deleted.
@@ -78,7 +89,8 @@ impl Session<'_> {
             let (runs, next) = self.patiently(|| self.copies(Copies::OpenRuns, position.clone())).await;
             let entities = runs.into_iter().map(|run| self.entity(EntityKind::Workflow, &run.workflow_id));
             let entities: Vec<EntityId> = entities.collect();
-            stream::iter(entities).for_each_concurrent(CONCURRENCY, |it| self.copy_or_mark(it, Vec::new())).await;
+            let copy = |entity| self.copy_or_mark(entity, Vec::new(), None);
+            stream::iter(entities).for_each_concurrent(self.concurrency(), copy).await;
             after = next;
         }
         // In this order, a run that closes meanwhile is in at least one listing.
@@ -89,11 +101,10 @@ impl Session<'_> {
         // A cutover copies all of them again.
         self.mark_schedules(true).await;
         self.patiently(|| self.check_namespace()).await;
-        let is_first = !self.board.lock().progress.is_first_pass_done;
         if is_first {
             self.patiently(|| self.pass(false)).await;
         }
-        self.count_runs().await;
+        self.count_copies().await;
         self.board.lock().progress.is_first_pass_done = true;
     }
 
@@ -106,7 +117,8 @@ impl Session<'_> {
             for run in runs {
                 by_workflow.entry(run.workflow_id.clone()).or_default().push(run);
             }
-            stream::iter(by_workflow).for_each_concurrent(CONCURRENCY, |(id, runs)| self.copy_missing(id, runs)).await;
+            let copy = |(id, runs)| self.copy_missing(id, runs);
+            stream::iter(by_workflow).for_each_concurrent(self.concurrency(), copy).await;
             token = next;
         }
     }
@@ -116,7 +128,7 @@ impl Session<'_> {
         for run in runs {
             let known = self.patiently(|| self.inspect(&entity, &run.run_id)).await;
             if !known.exists || known.is_unsettled || (known.is_open && run.close_time.is_some()) {
-                self.copy_or_mark(entity.clone(), vec![run.run_id]).await;
+                self.copy_or_mark(entity.clone(), vec![run.run_id], Some(known)).await;
             }
         }
     }
@@ -130,8 +142,8 @@ impl Session<'_> {
     }
 
     /// Copies a workflow and its `named` runs now, or else leaves them to the copier, which reports what is wrong.
-    async fn copy_or_mark(&self, entity: EntityId, named: Vec<String>) {
-        let outcome = self.copy(&entity, named.clone(), 0).await;
+    async fn copy_or_mark(&self, entity: EntityId, named: Vec<String>, seen: Option<ImportProgress>) {
+        let outcome = self.copy(&entity, named.clone(), 0, seen).await;
         if !outcome.is_ok_and(|copied| copied.unsettled.is_none()) {
             self.patiently(|| self.mark(&entity, named.clone())).await;
         }
@@ -140,7 +152,7 @@ impl Session<'_> {
     /// Copies the deployments, and looks for what cannot move and belongs to no run or schedule.
     async fn check_namespace(&self) -> Result<()> {
         let mut checked = Vec::new();
-        match self.copy_metadata().await {
+        match self.copy_metadata(Metadata::All).await {
             Err(Error::Refused { subject, message }) => {
                 checked.push(found(finding::Kind::Refused, &subject, &message, None));
             }
@@ -172,8 +184,15 @@ impl Session<'_> {
         Ok((page.items, Some(page.next).filter(|next| !next.is_empty())))
     }
 
-    /// Returns the number of copies.
-    pub async fn count(&self, which: Copies) -> Result<u64> {
+    /// Updates the number of copies, if all shards respond.
+    pub async fn count_copies(&self) {
+        if let (Ok(runs), Ok(schedules)) = (self.count(Copies::Runs).await, self.count(Copies::Schedules).await) {
+            let progress = &mut self.board.lock().progress;
+            (progress.runs_copied, progress.schedules_copied) = (runs, schedules);
+        }
+    }
+
+    async fn count(&self, which: Copies) -> Result<u64> {
         Ok(self.ctx.visibility.count(&self.id, &filter(which)?, call_deadline()).await?.count.unsigned_abs())
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use prost::Message;
 
-use super::copier::{CONCURRENCY, subject};
+use super::copier::subject;
 use super::report::{LIST_MAX, found};
 use super::session::Session;
 use super::sweep::Copies;
@@ -39,7 +39,7 @@ impl Session<'_> {
         while let Some(position) = after {
             let (runs, next) = self.patiently(|| self.copies(Copies::Runs, position.clone())).await;
             let verdicts = stream::iter(runs).map(|run| self.verify_run(run));
-            for verdict in verdicts.buffer_unordered(CONCURRENCY).collect::<Vec<_>>().await {
+            for verdict in verdicts.buffer_unordered(self.concurrency()).collect::<Vec<_>>().await {
                 match verdict {
                     Verdict::Equal => result.runs_equal += 1,
                     Verdict::Behind => result.runs_behind += 1,

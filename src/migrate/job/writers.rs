@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bristlecone_engine::metadata::Forwarded;
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::migration::{AskGateway, GatewayReply, Migration, Phase, finding};
@@ -21,11 +20,10 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
 
-use super::copier::CONCURRENCY;
 use super::report::{Activity, LIST_MAX, found, shortened, time_of};
 use super::session::{LAG_NANOS_MAX, Session};
 use super::sweep::{PAUSE_FACTOR, PAUSE_MIN};
-use super::{Error, RETRY_PAUSE, Result};
+use super::{Error, RETRY_PAUSE, Result, Writer};
 use crate::source::{self, Listed, Listing};
 
 /// The most writes that wait to be checked. A direct writer among more will be seen again.
@@ -50,7 +48,7 @@ pub(super) struct Suspect {
 
 impl Session<'_> {
     /// Remembers an event for [`Self::confirm_writers`], if a client caused it during the migration. An event that
-    /// `is_late` is direct even if the same client has used a gateway before.
+    /// `is_late` is direct even if a gateway has forwarded an equal call.
     pub fn suspect(&self, workflow_id: &str, event: &HistoryEvent, is_late: bool) {
         let (time, event_type) = (event.event_time.as_ref().map_or(0, nanos), event.event_type());
         let Some(identity) = source::client_identity(event).filter(|_| time > self.started()) else { return };
@@ -63,7 +61,7 @@ impl Session<'_> {
                 time,
                 is_late,
             };
-            let writer = Forwarded::writer(&self.id, workflow_id, identity);
+            let writer = Writer { namespace_id: &self.id, workflow_id, identity }.of_event(event);
             if board.suspects.get(&writer).is_none_or(|known| known.time < time) {
                 board.suspects.insert(writer, suspect);
             }
@@ -73,15 +71,11 @@ impl Session<'_> {
     /// Reports the suspects for which no node has forwarded a call. Returns false, and keeps them all, if a node
     /// that may still be running has not responded.
     pub async fn confirm_writers(&self) -> bool {
-        let writers: BTreeSet<u64> = self.board.lock().suspects.keys().copied().collect();
+        let writers: Vec<[u64; 2]> = self.board.lock().suspects.keys().copied().collect();
         if writers.is_empty() {
             return true;
         }
-        let ask = AskGateway {
-            namespace_id: self.id.clone(),
-            writers: writers.iter().copied().collect(),
-            ..AskGateway::default()
-        };
+        let ask = AskGateway { namespace_id: self.id.clone(), writers: writers.concat(), ..AskGateway::default() };
         let replies = self.ask_gateways(ask, ASK_TIMEOUT).await;
         let (now, mut forwarded, mut known_since) = (self.ctx.clock.wall(), BTreeSet::new(), 0);
         for (node_id, reply) in replies {
@@ -98,8 +92,9 @@ impl Session<'_> {
         }
         let mut board = self.board.lock();
         for writer in writers {
-            let suspect = board.suspects.remove(&writer).filter(|it| it.time > known_since);
-            let Some(it) = suspect.filter(|it| it.is_late || !forwarded.contains(&writer)) else { continue };
+            let is_forwarded = writer.iter().any(|fingerprint| forwarded.contains(fingerprint));
+            let is_direct = |it: &Suspect| it.is_late || (it.time > known_since && !is_forwarded);
+            let Some(it) = board.suspects.remove(&writer).filter(is_direct) else { continue };
             let (event, time) = (it.event_type, timestamp(it.time));
             let message = format!("wrote to Temporal directly at {time} ({event:?} in workflow {})", it.workflow_id);
             let subject = if it.identity.is_empty() {
@@ -159,7 +154,7 @@ impl Session<'_> {
             let began = Instant::now();
             // The operator may have shut Temporal down, which must not keep the migration from ending.
             self.note(Activity::Sweep, self.find_lost_writes(committed).await.as_ref().err());
-            if Instant::now() >= end {
+            if began >= end {
                 break;
             }
             sleep_until(end.min(Instant::now() + (began.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN))).await;
@@ -177,7 +172,7 @@ impl Session<'_> {
             while let Some(position) = token {
                 let (runs, next) = self.listed(listing, position).await?;
                 let reads = stream::iter(runs).map(|run| self.find_lost_write(run, committed));
-                reads.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+                reads.buffer_unordered(self.concurrency()).try_collect::<()>().await?;
                 token = next;
             }
         }

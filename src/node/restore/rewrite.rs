@@ -3,7 +3,8 @@
 use std::ops::{ControlFlow, Range};
 
 use anyhow::{Context, bail, ensure};
-use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::{MetaView, migration};
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::record::{ApiKey, Cluster, Head, Namespace, Placement, Restore, RestoredData, Task};
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, TaskQueueKind};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
@@ -57,10 +58,15 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData, from: St
                 changes.put_row(META_SLOT, &row, &new_cluster(Cluster::decode(value)?, &restore, restored));
             }
             Key::Namespace { .. } => {
-                let namespace = Namespace::decode(value)?;
+                let mut namespace = Namespace::decode(value)?;
                 summary.namespaces += usize::from(namespace.deleted.is_none());
+                if let Some(record) = &mut namespace.migration {
+                    migration::suspend(record, restore.point_time.as_ref().map_or(0, nanos));
+                }
                 if restore.is_clone {
                     changes.put_row(META_SLOT, &row, &without_archive(namespace));
+                } else if namespace.migration.is_some() {
+                    changes.put_row(META_SLOT, &row, &namespace);
                 }
             }
             Key::Deployment { .. } | Key::DeploymentVersion { .. } => {}

@@ -8,7 +8,9 @@ use anyhow::{Context, bail, ensure};
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_migrate::temporal::Dialer;
 use bristlecone_node::Role;
-use bristlecone_proto::migration::{CutOverMigrationRequest, Migration, Phase, StartMigrationRequest};
+use bristlecone_proto::migration::{
+    AbortMigrationRequest, CutOverMigrationRequest, Migration, Phase, StartMigrationRequest,
+};
 use bristlecone_proto::record::TemporalEndpoint;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -22,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::splits::{split, widest};
 use super::{TestCluster, WAIT_TIMEOUT, complete_task, internals, poll, until};
 use crate::clients::NAMESPACE;
 use crate::invariants::{histories, rows, staging};
@@ -64,7 +67,7 @@ struct Application {
 /// Tasks that Temporal started are completed here, with a signal buffered behind them. A gateway that cannot learn of
 /// the cutover still forwards calls, but must not acknowledge them.
 pub(super) async fn with_stale_gateway(seed: u64) -> anyhow::Result<()> {
-    let (temporal, cluster) = clusters(seed, 1).await?;
+    let (temporal, cluster) = clusters(seed).await?;
     let long = StartWorkflowExecutionRequest { workflow_task_timeout: script::millis(120_000), ..start(RECEIVER, "") };
     temporal.api(&temporal.other(&[])?).start_workflow_execution(long).await?;
     begin(&cluster).await?;
@@ -99,9 +102,10 @@ pub(super) async fn with_stale_gateway(seed: u64) -> anyhow::Result<()> {
     cluster.check()
 }
 
-/// While an application runs, the importer dies in every phase, and so does a gateway.
+/// While an application runs, the migration is aborted and begun again, and a shard splits. Then the importer dies in
+/// every phase, and so does a gateway.
 pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
-    let (temporal, cluster) = clusters(seed, 2).await?;
+    let (temporal, cluster) = clusters(seed).await?;
     let (application, mut rng) = (Application::new(&cluster), Rng::of(seed, "crashes"));
     let mut direct = temporal.api(&temporal.other(&[])?);
     direct.start_workflow_execution(start(RECEIVER, "")).await?;
@@ -119,6 +123,12 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let client = tokio::spawn(Arc::clone(&application).run_client(stopped));
 
+    sleep(rng.millis(0..=1_000)).await;
+    let abort = AbortMigrationRequest { namespace: NAMESPACE.into(), stop_forwarding: false };
+    admin(&cluster.world, &cluster.other(&[])?).abort_migration(abort).await?;
+    until("the abort", async || cluster.world.nodes().iter().all(|node| phase_at(node) == Phase::Forwarding)).await?;
+    begin(&cluster).await?;
+    split(&cluster, &widest(&cluster)?).await?;
     for is_importer in [true, false] {
         sleep(rng.millis(1_000..=2_000)).await;
         let importer = meta_leader(&cluster).await?;
@@ -156,7 +166,7 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
 }
 
 /// Returns Temporal, and a cluster that can reach it.
-async fn clusters(seed: u64, shards: u32) -> anyhow::Result<(TestCluster, TestCluster)> {
+async fn clusters(seed: u64) -> anyhow::Result<(TestCluster, TestCluster)> {
     let plain = |seed| Options { small_caches: false, mixed: false, ..Options::draw(seed) };
     // With the same seed, both would generate the same ids.
     let temporal = TestCluster::unstarted(Options { nodes: 1, durable_starts: true, ..plain(!seed) })?;
@@ -164,7 +174,7 @@ async fn clusters(seed: u64, shards: u32) -> anyhow::Result<(TestCluster, TestCl
     *node.role.lock() = Some(Role::Bootstrap { shards: 1, replication_factor: 1 });
     temporal.world.start(&node);
     let wire = Wire { node, call_faults: Arc::clone(&temporal.world.call_faults) };
-    let cluster = TestCluster::unstarted(Options { nodes: 3, shards, ..plain(seed) })?;
+    let cluster = TestCluster::unstarted(Options { nodes: 3, shards: 1, ..plain(seed) })?;
     cluster.world.temporal.get_or_init(|| Arc::new(SimTemporal::new(wire)) as Arc<dyn Dialer>);
     Ok((temporal, cluster.form().await?))
 }

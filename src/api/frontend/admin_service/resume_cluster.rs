@@ -6,6 +6,7 @@ use std::time::Duration;
 use bristlecone_backup::{PointRef, PointSelector, Repository, format_time};
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::reply;
+use bristlecone_migrate::job;
 use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{ResumeClusterRequest, ResumeClusterResponse};
 use bristlecone_proto::node::{Done, meta_call};
@@ -51,6 +52,11 @@ pub(crate) async fn resume_cluster(
     }
     if view.is_held() {
         admin.meta.call(meta_call::Kind::Resume(Done {}), deadline).await?;
+    }
+    for entry in view.moving_namespaces().filter(|entry| !entry.is_deleted()) {
+        if let Some(migration) = entry.record.migration.as_deref().filter(|it| it.phase().is_suspended()) {
+            notes.push(format!("namespace {} stays held. {}", entry.record.name, job::summary(migration)));
+        }
     }
     admin.meta.catch_up().await?;
     Ok(ResumeClusterResponse { was_held: view.is_held(), restore: admin.meta.view().cluster.restore.clone(), notes })

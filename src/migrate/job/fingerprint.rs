@@ -1,0 +1,117 @@
+//! Hashes by which an event at Temporal is matched with the forwarded call that caused it.
+//!
+//! # Contract
+//! A forwarded call has one of the fingerprints of each event that it causes, so it is never reported as direct. An
+//! identity alone would not do: all clients and workers of a process share one, and may move at different times.
+
+use bristlecone_proto::temporal::api::common::v1::Payloads;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
+use bristlecone_proto::temporal::api::update::v1::Request;
+use bristlecone_proto::temporal::api::workflowservice::v1::execute_multi_operation_request::operation::Operation;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    ExecuteMultiOperationRequest, SignalWithStartWorkflowExecutionRequest, SignalWorkflowExecutionRequest,
+    UpdateWorkflowExecutionRequest,
+};
+use bytes::Bytes;
+use prost::Message;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// A client that writes to a workflow.
+#[derive(Debug, Clone, Copy)]
+pub struct Writer<'a> {
+    /// Our id of the namespace.
+    pub namespace_id: &'a str,
+    /// The workflow id.
+    pub workflow_id: &'a str,
+    /// The identity in the call or the event.
+    pub identity: &'a str,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Write {
+    Start,
+    Signal,
+    Update,
+    Task,
+    Other,
+}
+
+impl Writer<'_> {
+    /// Returns the fingerprints of a call. `task` is the scheduled event's id in its task token, or 0 without one.
+    pub fn of_call(self, method: &str, request: Bytes, task: i64) -> Vec<u64> {
+        let start = self.hash(Write::Start, &[]);
+        match method {
+            "StartWorkflowExecution" => vec![start],
+            "SignalWorkflowExecution" => {
+                let it = SignalWorkflowExecutionRequest::decode(request).unwrap_or_default();
+                self.signal(&it.request_id, &it.signal_name, it.input.as_ref()).to_vec()
+            }
+            "SignalWithStartWorkflowExecution" => {
+                let it = SignalWithStartWorkflowExecutionRequest::decode(request).unwrap_or_default();
+                let [by_id, by_content] = self.signal(&it.request_id, &it.signal_name, it.signal_input.as_ref());
+                vec![start, by_id, by_content]
+            }
+            "UpdateWorkflowExecution" => {
+                vec![self.update(UpdateWorkflowExecutionRequest::decode(request).unwrap_or_default().request.as_ref())]
+            }
+            "ExecuteMultiOperation" => {
+                let operations = ExecuteMultiOperationRequest::decode(request).unwrap_or_default().operations;
+                let of = |operation: Option<Operation>| match operation {
+                    Some(Operation::UpdateWorkflow(it)) => self.update(it.request.as_ref()),
+                    _ => start,
+                };
+                operations.into_iter().map(|it| of(it.operation)).collect()
+            }
+            _ if method.starts_with("Respond") || method.starts_with("RecordActivity") => vec![self.task(task)],
+            _ => vec![self.hash(Write::Other, &[])],
+        }
+    }
+
+    /// Returns the fingerprint of an event, and the one that its call has if it lacked an update id or a task token.
+    pub(super) fn of_event(self, event: &HistoryEvent) -> [u64; 2] {
+        let task = |scheduled_event_id| [self.task(scheduled_event_id), self.task(0)];
+        match &event.attributes {
+            Some(A::WorkflowExecutionStartedEventAttributes(_)) => [self.hash(Write::Start, &[]); 2],
+            Some(A::WorkflowExecutionSignaledEventAttributes(it)) => {
+                let [by_id, by_content] = self.signal(&it.request_id, &it.signal_name, it.input.as_ref());
+                // Temporal 1.31 leaves the request id out of the event.
+                [if it.request_id.is_empty() { by_content } else { by_id }; 2]
+            }
+            Some(A::WorkflowExecutionUpdateAcceptedEventAttributes(it)) => {
+                [self.update(it.accepted_request.as_ref()), self.update(None)]
+            }
+            Some(A::WorkflowTaskCompletedEventAttributes(it)) => task(it.scheduled_event_id),
+            Some(A::ActivityTaskCompletedEventAttributes(it)) => task(it.scheduled_event_id),
+            Some(A::ActivityTaskFailedEventAttributes(it)) => task(it.scheduled_event_id),
+            Some(A::ActivityTaskCanceledEventAttributes(it)) => task(it.scheduled_event_id),
+            // Temporal gives a termination without an identity one of its own.
+            Some(A::WorkflowExecutionTerminatedEventAttributes(_)) if self.identity == "frontend-service" => {
+                [self, Self { identity: "", ..self }].map(|writer| writer.hash(Write::Other, &[]))
+            }
+            _ => [self.hash(Write::Other, &[]); 2],
+        }
+    }
+
+    fn signal(self, request_id: &str, name: &str, input: Option<&Payloads>) -> [u64; 2] {
+        let mut content = vec![name.as_bytes()];
+        content.extend(input.into_iter().flat_map(|input| &input.payloads).map(|payload| payload.data.as_ref()));
+        [self.hash(Write::Signal, &[request_id.as_bytes()]), self.hash(Write::Signal, &content)]
+    }
+
+    fn update(self, request: Option<&Request>) -> u64 {
+        let id = request.and_then(|request| request.meta.as_ref()).map_or("", |meta| &meta.update_id);
+        // An update may have another identity than the start that it comes with.
+        Self { identity: "", ..self }.hash(Write::Update, &[id.as_bytes()])
+    }
+
+    fn task(self, scheduled_event_id: i64) -> u64 {
+        self.hash(Write::Task, &[&scheduled_event_id.to_le_bytes()])
+    }
+
+    fn hash(self, write: Write, details: &[&[u8]]) -> u64 {
+        let add = |hash: u64, part: &&[u8]| xxh3_64_with_seed(part, hash);
+        let writer = [self.namespace_id, self.workflow_id, self.identity].map(str::as_bytes);
+        details.iter().fold(writer.iter().fold(write as u64, add), add)
+    }
+}
