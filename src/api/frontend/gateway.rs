@@ -168,7 +168,15 @@ impl Passage {
                         outcome = &mut ended => return outcome,
                     }
                 }
-                // A write or a poll is never abandoned, because its response may be all that reports its effect.
+                // A write or an authorized poll is never abandoned: its response may be all that reports its effect.
+                Route::Temporal if kind.is_poll() => {
+                    let counted = counted.filter(|_| is_cutover_requested(&namespace.record));
+                    tokio::select! {
+                        biased;
+                        answer = self.exchange(namespace, counted) => answer,
+                        () = revoked(waiter) => return Ok(Some(Bytes::new())),
+                    }
+                }
                 Route::Temporal if is_counted || !may_wait => self.exchange(namespace, counted).await,
                 Route::Temporal => tokio::select! {
                     answer = self.exchange(namespace, None) => answer,
@@ -196,10 +204,9 @@ impl Passage {
     async fn ended(&self, waiter: Option<&Caller>) -> Result<Option<Bytes>> {
         let never = || std::future::pending().boxed();
         let expired = self.pending.as_ref().map_or_else(never, |(until, _)| sleep_until(*until).boxed());
-        let revoked = waiter.map_or_else(never, |caller| caller.revoked().boxed());
         let rejection = tokio::select! {
             () = expired => errors::deadline_exceeded(),
-            () = revoked => errors::credentials_changed(),
+            () = revoked(waiter) => errors::credentials_changed(),
             () = self.frontend.drained() => errors::stopping(),
         };
         self.pending.as_ref().map(|(_, response)| Some(response.clone())).ok_or(rejection)
@@ -272,6 +279,18 @@ fn prepare(frontend: &Frontend, rpc: &Rpc, call: &mut Call, request: &[u8]) -> O
         _ => return None,
     };
     prepare(frontend, call, request)
+}
+
+/// Completes once the caller's credentials are no longer valid.
+async fn revoked(caller: Option<&Caller>) {
+    match caller {
+        Some(caller) => Box::pin(caller.revoked()).await,
+        None => std::future::pending().await,
+    }
+}
+
+fn is_cutover_requested(namespace: &record::Namespace) -> bool {
+    namespace.migration.as_ref().and_then(|it| it.cutover.as_ref()).is_some_and(|cutover| cutover.finished.is_none())
 }
 
 /// Returns the id that Temporal has for the namespace.

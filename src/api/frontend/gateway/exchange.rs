@@ -38,9 +38,11 @@ use super::layout::{self, Kind, Subject};
 use super::{Passage, count, remote_id, tokens};
 use crate::frontend::{Result, check, entity_id, errors};
 
-/// The timeout of a forwarded poll, which Temporal ends a second earlier. It rejects one below two seconds. A cutover
-/// waits for these polls, because canceling one could lose a task that has just been started for it.
+/// The timeout of a poll that a cutover waits for. Temporal ends it a second earlier, and rejects one below 2 s.
+/// Other polls keep their own timeout, since a slow Temporal loses a task that it cannot start and deliver in time.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// How long a poll that has outlasted the cutover may still return a task, which the copy may show as started.
+const POLL_GRACE: Duration = Duration::from_secs(1);
 /// Temporal ends a poll sooner than this only if it means to, such as for a worker that shuts down.
 const POLL_TIME_MIN: Duration = Duration::from_millis(500);
 /// The least time that a mark gets, even after the caller's deadline.
@@ -94,7 +96,12 @@ impl Passage {
                 Ok(Answer::Superseded)
             };
         }
-        let (connection, call) = (self.frontend.connection_to_temporal(namespace)?, self.outgoing(namespace));
+        let connection = self.frontend.connection_to_temporal(namespace)?;
+        let (call, is_long_poll) = (self.outgoing(namespace, counted.is_some()), kind.is_poll() && counted.is_none());
+        let overtaken = async {
+            self.wait_while(record::Namespace::is_forwarded).await;
+            sleep(POLL_GRACE).await;
+        };
         self.note(&self.layout.subject(&self.request, &[]))?;
         count("forwarded");
         let is_cancelable = self.rpc.may_wait();
@@ -103,6 +110,8 @@ impl Passage {
             outcome = connection.call(call) => Some(outcome.map_err(|status| rejection(&status))),
             () = caller.closed(), if is_cancelable => None,
             () = self.wait_while(is_open_at_temporal), if is_cancelable && !kind.is_poll() => None,
+            () = overtaken, if is_long_poll => None,
+            () = self.frontend.drained(), if is_long_poll => None,
         };
         let response = outcome.as_ref().and_then(|outcome| outcome.as_deref().ok()).unwrap_or_default();
         let charged = memory::charge_response(response.len());
@@ -123,7 +132,7 @@ impl Passage {
         // Boxed, so that the many polls and waits that never get here stay small.
         let needs_confirming = !matches!(kind, Kind::Page | Kind::Transient) && (outcome.is_some() || kind.is_write());
         if needs_confirming && !Box::pin(self.confirm(subject, counted)).await? {
-            let is_imported = kind == Kind::ActivityPoll && Box::pin(self.is_started_here(namespace, response)).await?;
+            let is_imported = kind.is_poll() && Box::pin(self.is_started_here(namespace, response)).await?;
             if !is_imported {
                 return Ok(Answer::Superseded);
             }
@@ -145,7 +154,7 @@ impl Passage {
     }
 
     /// Returns the call that Temporal gets.
-    fn outgoing(&self, namespace: &record::Namespace) -> temporal::Call {
+    fn outgoing(&self, namespace: &record::Namespace, is_counted: bool) -> temporal::Call {
         let request = match self.rpc.name {
             layout::UPDATE if self.call.is_sdk() => Some(until_accepted(&self.request)),
             _ if namespace.migration_phase().pauses_polls() => Some(self.layout.without_eager_task(&self.request)),
@@ -162,12 +171,14 @@ impl Passage {
                 metadata.insert(name, value);
             }
         }
-        let left = self.deadline().saturating_duration_since(Instant::now());
+        let (now, deadline) = (Instant::now(), self.deadline());
+        let poll_end = if is_counted { now } else { self.call.within_polls_end(deadline) };
+        let end = if self.kind.is_poll() { deadline.min(poll_end.max(now + POLL_TIMEOUT)) } else { deadline };
         temporal::Call {
             path: self.rpc.method().path(),
             metadata,
             request: request.unwrap_or_else(|| self.request.clone()),
-            timeout: if self.kind.is_poll() { left.min(POLL_TIMEOUT) } else { left },
+            timeout: end.saturating_duration_since(now),
         }
     }
 
@@ -240,16 +251,28 @@ impl Passage {
 
     /// Returns whether the attempt that Temporal started for a poll was imported as started.
     async fn is_started_here(&self, namespace: &record::Namespace, response: &[u8]) -> Result<bool> {
-        let Ok(task) = api::PollActivityTaskQueueResponse::decode(response) else { return Ok(false) };
-        let execution = task.workflow_execution.unwrap_or_default();
+        let (execution, activity_id, attempt, started) = if self.kind == Kind::ActivityPoll {
+            let task = api::PollActivityTaskQueueResponse::decode(response).unwrap_or_default();
+            (task.workflow_execution, Some(task.activity_id), task.attempt, task.started_time)
+        } else if self.rpc.name == "PollWorkflowTaskQueue" {
+            let task = api::PollWorkflowTaskQueueResponse::decode(response).unwrap_or_default();
+            (task.workflow_execution, None, task.attempt, task.started_time)
+        } else {
+            return Ok(false);
+        };
+        let Some(execution) = execution.filter(|_| started.is_some()) else { return Ok(false) };
         let entity = entity_id(namespace, &execution.workflow_id);
         let describe =
             api::DescribeWorkflowExecutionRequest { namespace: namespace.name.clone(), execution: Some(execution) };
         match self.frontend.router().call(&entity, describe, self.deadline()).await {
-            Ok(run) => Ok(run.pending_activities.iter().any(|pending| {
-                (&pending.activity_id, pending.attempt, pending.last_started_time)
-                    == (&task.activity_id, task.attempt, task.started_time)
-            })),
+            Ok(run) => {
+                let activities = run.pending_activities.into_iter();
+                let mut pending = activities
+                    .map(|it| (Some(it.activity_id), it.attempt, it.last_started_time))
+                    .chain(run.pending_workflow_task.map(|it| (None, it.attempt, it.started_time)));
+                let task = (activity_id, attempt, started);
+                Ok(pending.any(|it| it == task))
+            }
             Err(rejection) if rejection.code == code::NOT_FOUND => Ok(false),
             Err(rejection) => Err(rejection),
         }
