@@ -86,7 +86,7 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
             name: await stack.enter_async_context(application(tmp_path / name, *program, balancer.address, namespace))
             for name, program in programs.items()
         }
-        await everyone("open", "run", "wait")
+        await everyone("open", "run")
         await migrate("start", "--temporal-address", temporal.address, "--rate=1000", "--wait")
 
         # Python's SDK would not retry a call that has waited in Temporal for ten seconds, so those are left to end.
@@ -95,17 +95,15 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
             await everyone("wait")
         await everyone("watch")
         cluster.kill(2)
-        await everyone("wait")
-        await asyncio.to_thread(cluster.start_all)
+        await asyncio.gather(everyone("wait"), asyncio.to_thread(cluster.start_all))
 
         cutover_began = time.time_ns()
         cutover = asyncio.create_task(migrate("cutover", "--quiet-for=0s", "--max-pause=8s", "--watch=1s"))
         await until(lambda: cutover.done() or phase() != "copying", "the cutover to begin")
         cluster.kill(3)
         await cutover
-        await asyncio.to_thread(cluster.start_all)
-        await everyone("release", "wait")
-        moved = await compare_histories(client, await cluster.connect(namespace), cutover_began)
+        comparison = compare_histories(client, await cluster.connect(namespace), cutover_began)
+        moved, *_ = await asyncio.gather(comparison, everyone("release", "wait"), asyncio.to_thread(cluster.start_all))
         await until(lambda: phase() == "completed", "the migration to end")
         log(f"compared {len(moved)} runs")
 
@@ -115,7 +113,7 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
         moved_back = time.time()
         await everyone("wait")
         balancer.switch(temporal.address)
-        await everyone("wait", "stop")
+        await everyone("stop")
 
         await asyncio.gather(*(check_fees(client, name, each, moved_back) for name, each in applications.items()))
         runs = [run async for run in client.list_workflows()]

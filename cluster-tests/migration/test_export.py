@@ -49,7 +49,9 @@ async def poll_slow_queue(client):
 
 
 async def every_second(client, schedule_id, jitter=None, **state):
-    action = ScheduleActionStartWorkflow(Part.run, id=schedule_id, task_queue="nobody")
+    # A run that stayed open would hide a second one for the same time.
+    brief = timedelta(milliseconds=1)
+    action = ScheduleActionStartWorkflow(Part.run, id=schedule_id, task_queue="nobody", execution_timeout=brief)
     spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every=timedelta(seconds=1))], jitter=jitter)
     policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL)
     await client.create_schedule(schedule_id, Schedule(action, spec, policy, ScheduleState(**state)))
@@ -146,6 +148,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
 
     for schedule in map(there.get_schedule_handle, ("tick", "tock")):
         await until(has_every_time_once, "each scheduled time to run once")
+        assert bool((await schedule.describe()).schedule.spec.jitter) == (schedule.id == "tock")
         await schedule.delete()
 
 

@@ -3,6 +3,9 @@
 //! # Contract
 //! This cluster has taken the times up to `processed`, and the new schedule takes those after its creation. A backfill
 //! covers the times in between, and the actions that were waiting here. Every request can be repeated.
+//!
+//! Jitter is added only after that backfill. Otherwise Temporal would take a time twice if it is due before the
+//! creation, but delayed until after it.
 
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::record::{Schedule, ScheduleHead};
@@ -14,26 +17,26 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::settings::IDENTITY;
 use super::{Error, Export, Result};
 
+/// Temporal takes all times of a patch in one step if there are fewer than ten.
+const TIMES_PER_PATCH: usize = 9;
+
 impl Export<'_> {
     pub(super) async fn copy_schedule(&self, definition: &Schedule, head: &ScheduleHead) -> Result<()> {
-        let (namespace, schedule_id) = (self.target.name(), definition.schedule_id.clone());
-        let request_id = |step: &str| {
-            let seed = format!("{}/{schedule_id}/{step}", self.rename.to_id);
-            uuid::Builder::from_random_bytes(xxh3_128(seed.as_bytes()).to_be_bytes()).into_uuid().to_string()
-        };
+        let id = &definition.schedule_id;
         let mut wanted = schedule::Schedule {
             spec: definition.spec.clone(),
             action: definition.action.clone(),
             policies: definition.policies.clone(),
             state: head.state.clone(),
         };
+        let jitter = wanted.spec.as_mut().and_then(|spec| spec.jitter.take());
         let create = api::CreateScheduleRequest {
-            namespace: namespace.clone(),
-            schedule_id: schedule_id.clone(),
+            namespace: self.target.name(),
+            schedule_id: id.clone(),
             schedule: Some(wanted.clone()),
             initial_patch: None,
             identity: IDENTITY.into(),
-            request_id: request_id("create"),
+            request_id: self.request_id(id, "create"),
             memo: definition.memo.clone(),
             search_attributes: definition.search_attributes.clone(),
         };
@@ -41,42 +44,45 @@ impl Export<'_> {
             Err(status) if status.code() == tonic::Code::AlreadyExists => {}
             created => created?,
         }
-        let describe = api::DescribeScheduleRequest { namespace: namespace.clone(), schedule_id: schedule_id.clone() };
-        let described: api::DescribeScheduleResponse = self.target.workflow("DescribeSchedule", &describe).await?;
-        if !is_equivalent(&wanted, &described.schedule.unwrap_or_default()) {
+        let described = self.describe_schedule(id).await?;
+        let mut theirs = described.schedule.unwrap_or_default();
+        if !is_equivalent(&wanted, &theirs) {
             return Err(Error::Fatal("it is different in Temporal".into()));
         }
         let created = described.info.and_then(|info| info.create_time).as_ref().map_or(0, nanos);
         let missed = self.missed_times(definition, head, created).await?;
-        let mut backfills = waiting_actions(definition, head);
-        if let (Some(first), Some(last)) = (missed.first(), missed.last()) {
-            // Jitter has delayed the first time, by an unknown part of this.
-            let start = nanos(first) - jitter(definition);
-            let start = start.max(head.processed.as_ref().map_or(0, nanos) + NANOS_PER_MS).min(nanos(first));
-            backfills.push(BackfillRequest {
-                start_time: Some(timestamp(start)),
-                end_time: Some(*last),
-                ..BackfillRequest::default()
-            });
+        let buffered = head.buffered.iter().map(|action| (action.nominal_time, action.overlap_policy));
+        let times: Vec<_> = buffered
+            .chain(missed.iter().map(|time| (Some(*time), 0)))
+            .map(|(time, overlap_policy)| BackfillRequest { start_time: time, end_time: time, overlap_policy })
+            .collect();
+        for (number, times) in times.chunks(TIMES_PER_PATCH).enumerate() {
+            self.backfill(id, &format!("times {number}"), times.to_vec()).await?;
+            // This returns once the patch has been applied.
+            theirs = self.describe_schedule(id).await?.schedule.unwrap_or_default();
         }
-        if let Some(state) = wanted.state.as_mut().filter(|state| state.limited_actions && !missed.is_empty()) {
-            // A backfill does not count against the limit.
-            state.remaining_actions -= missed.len() as i64;
+        let mut state = theirs.state.unwrap_or_default();
+        // A backfill does not count against the limit.
+        let used = if state.limited_actions { missed.len() as i64 } else { 0 };
+        if used > 0 || duration_nanos(jitter.as_ref()) > 0 {
+            state.remaining_actions = (state.remaining_actions - used).max(0);
             let update = api::UpdateScheduleRequest {
-                namespace: namespace.clone(),
-                schedule_id: schedule_id.clone(),
-                schedule: Some(wanted),
+                namespace: self.target.name(),
+                schedule_id: id.clone(),
+                schedule: Some(schedule::Schedule { spec: definition.spec.clone(), state: Some(state), ..wanted }),
                 identity: IDENTITY.into(),
-                request_id: request_id("update"),
+                request_id: self.request_id(id, "update"),
                 ..api::UpdateScheduleRequest::default()
             };
             self.target.send("UpdateSchedule", &update).await?;
         }
-        if !backfills.is_empty() {
-            let patch = Some(SchedulePatch { backfill_request: backfills, ..SchedulePatch::default() });
-            let (identity, request_id) = (IDENTITY.into(), request_id("backfill"));
-            let patch = api::PatchScheduleRequest { namespace, schedule_id, patch, identity, request_id };
-            self.target.send("PatchSchedule", &patch).await?;
+        if !head.backfills.is_empty() {
+            // Here a backfill excludes its start time.
+            let unfinished = head.backfills.iter().map(|backfill| BackfillRequest {
+                start_time: backfill.start_time.map(|time| timestamp(nanos(&time).saturating_add(NANOS_PER_MS))),
+                ..*backfill
+            });
+            self.backfill(id, "backfills", unfinished.collect()).await?;
         }
         let message = "are unknown to their schedules in Temporal, so the next action may overlap them";
         self.note("running scheduled workflows", message, head.running.len());
@@ -86,57 +92,50 @@ impl Export<'_> {
         Ok(())
     }
 
-    /// Returns the times that neither side takes by itself, as Temporal jitters them.
+    /// Returns the times that neither side takes by itself.
     async fn missed_times(&self, definition: &Schedule, head: &ScheduleHead, created: i64) -> Result<Vec<Timestamp>> {
         let state = head.state.clone().unwrap_or_default();
         let window = duration_nanos(definition.policies.as_ref().and_then(|it| it.catchup_window.as_ref()));
         let taken = [&head.processed, &head.update_time].into_iter().flatten().map(nanos).max().unwrap_or(created);
-        let (after, end) = (taken.max(created.saturating_sub(window)), created.saturating_add(jitter(definition)));
+        let after = taken.max(created.saturating_sub(window));
         if state.paused || after >= created {
             return Ok(Vec::new());
         }
-        let mut missed = self.matching_times(definition, after, end).await?;
-        if end > created {
-            let regular = self.matching_times(definition, created, end).await?;
-            missed.retain(|time| !regular.contains(time));
-        }
-        if state.limited_actions {
-            missed.truncate(usize::try_from(state.remaining_actions).unwrap_or(0));
-        }
-        Ok(missed)
-    }
-
-    async fn matching_times(&self, definition: &Schedule, after: i64, end: i64) -> Result<Vec<Timestamp>> {
         let request = api::ListScheduleMatchingTimesRequest {
             namespace: self.target.name(),
             schedule_id: definition.schedule_id.clone(),
             start_time: Some(timestamp(after)),
-            end_time: Some(timestamp(end)),
+            end_time: Some(timestamp(created)),
         };
-        let times: api::ListScheduleMatchingTimesResponse =
+        let mut times: api::ListScheduleMatchingTimesResponse =
             self.target.workflow("ListScheduleMatchingTimes", &request).await?;
+        if state.limited_actions {
+            times.start_time.truncate(usize::try_from(state.remaining_actions).unwrap_or(0));
+        }
         Ok(times.start_time)
     }
-}
 
-/// Returns backfills for the buffered actions, and what is left of the schedule's own backfills.
-fn waiting_actions(definition: &Schedule, head: &ScheduleHead) -> Vec<BackfillRequest> {
-    let buffered = head.buffered.iter().map(|action| BackfillRequest {
-        start_time: action.nominal_time,
-        // Temporal compares the end with the time after its own jitter.
-        end_time: action.nominal_time.map(|time| timestamp(nanos(&time).saturating_add(jitter(definition)))),
-        overlap_policy: action.overlap_policy,
-    });
-    // Here a backfill excludes its start time.
-    let unfinished = head.backfills.iter().map(|backfill| BackfillRequest {
-        start_time: backfill.start_time.map(|time| timestamp(nanos(&time).saturating_add(NANOS_PER_MS))),
-        ..*backfill
-    });
-    buffered.chain(unfinished).collect()
-}
+    async fn describe_schedule(&self, id: &str) -> Result<api::DescribeScheduleResponse> {
+        let request = api::DescribeScheduleRequest { namespace: self.target.name(), schedule_id: id.to_owned() };
+        Ok(self.target.workflow("DescribeSchedule", &request).await?)
+    }
 
-fn jitter(definition: &Schedule) -> i64 {
-    duration_nanos(definition.spec.as_ref().and_then(|spec| spec.jitter.as_ref()))
+    async fn backfill(&self, id: &str, step: &str, backfill_request: Vec<BackfillRequest>) -> Result<()> {
+        let request = api::PatchScheduleRequest {
+            namespace: self.target.name(),
+            schedule_id: id.to_owned(),
+            patch: Some(SchedulePatch { backfill_request, ..SchedulePatch::default() }),
+            identity: IDENTITY.into(),
+            request_id: self.request_id(id, step),
+        };
+        self.target.send("PatchSchedule", &request).await
+    }
+
+    /// Returns an id that is the same whenever a step is repeated.
+    fn request_id(&self, id: &str, step: &str) -> String {
+        let seed = format!("{}/{id}/{step}", self.rename.to_id);
+        uuid::Builder::from_random_bytes(xxh3_128(seed.as_bytes()).to_be_bytes()).into_uuid().to_string()
+    }
 }
 
 /// Compares what decides when a schedule starts what. Each server fills in other defaults elsewhere.
