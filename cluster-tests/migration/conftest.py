@@ -2,13 +2,14 @@
 
 import pytest
 
+from calls import OPTIONAL_FEATURES
 from servers import bristlecone_cluster, temporal_server
 
 
 @pytest.fixture(scope="session")
 def temporal():
     """A `servers.Temporal`, which also accepts exports."""
-    with temporal_server() as server:
+    with temporal_server(settings=OPTIONAL_FEATURES) as server:
         yield server
 
 

@@ -14,12 +14,13 @@ class Proxy(grpc.GenericRpcHandler):
     """`calls` has the names of the methods that were called, and `rewrite` maps a name to a function of its response.
 
     A caller without `api_key`, if that is set, is denied, and so is any call of the admin service if it is closed.
+    The methods in `ignored` succeed without reaching Temporal.
     """
 
     def __init__(self, channel, api_key, is_admin_closed):
         self.channel, self.api_key, self.is_admin_closed = channel, api_key, is_admin_closed
         self.address, self.calls, self.rewrite = None, [], {}
-        self.frozen = {}
+        self.frozen, self.ignored = {}, set()
 
     def freeze(self, workflow_id):
         """Repeats the next state that the admin service shows of a workflow, until `frozen` is cleared."""
@@ -34,6 +35,8 @@ class Proxy(grpc.GenericRpcHandler):
         has_key = not self.api_key or headers.get("authorization") == f"Bearer {self.api_key}"
         if not has_key or (self.is_admin_closed and "AdminService" in details.method):
             context.abort(grpc.StatusCode.PERMISSION_DENIED, "Request unauthorized.")
+        if name in self.ignored:
+            return b""
         try:
             response = self.channel.unary_unary(details.method)(request, min(context.time_remaining(), TIMEOUT))
         except grpc.RpcError as error:

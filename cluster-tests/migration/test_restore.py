@@ -1,14 +1,26 @@
 """`bristlecone restore`: from a backup, an archive and history JSON into a running cluster."""
 
+import asyncio
 import json
+import os
+import re
+from contextlib import suppress
 from datetime import datetime, timezone
 
 import pytest
+from google.protobuf.json_format import MessageToDict
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.taskqueue.v1 import TaskQueue
-from temporalio.api.workflowservice.v1 import PollActivityTaskQueueRequest, ResetWorkflowExecutionRequest
+from temporalio.api.workflowservice.v1 import (
+    PollActivityTaskQueueRequest,
+    ResetWorkflowExecutionRequest,
+    SignalWorkflowExecutionRequest,
+)
 from temporalio.client import Schedule, ScheduleActionStartWorkflow, ScheduleSpec, WorkflowFailureError
+from temporalio.service import RPCError
 
+from calls import Calls, child, fail, finish, nested
+from harness import PROGRAM, TIMEOUT
 from orders import QUEUE, SLOW_QUEUE, Counter, Invoice, Order, Part
 from orders import counted, events_of, first_task_end, resting_order, worker
 from servers import until
@@ -27,6 +39,31 @@ def back_up(cluster):
     return "--from", uri, "--to", datetime.now(timezone.utc).isoformat()
 
 
+async def interrupt(cluster, namespace, *arguments):
+    """Runs `restore backup`, and kills it once it has sent part of a large run."""
+    has_sent = asyncio.Event()
+
+    async def copy(reader, writer, budget):
+        with suppress(OSError):
+            while (data := await reader.read(1 << 16)) and (budget := budget - len(data)) > 0:
+                writer.write(data)
+        if budget <= 0:
+            has_sent.set()
+
+    async def relay(reader, writer):
+        far_reader, far_writer = await asyncio.open_connection(*cluster.address(1).split(":"))
+        await asyncio.gather(copy(reader, far_writer, 700_000), copy(far_reader, writer, 1 << 30))
+
+    server = await asyncio.start_server(relay, "127.0.0.1", 0)
+    address = {"TEMPORAL_ADDRESS": f"127.0.0.1:{server.sockets[0].getsockname()[1]}"}
+    command = PROGRAM, "restore", "backup", "-n", namespace, *arguments
+    process = await asyncio.create_subprocess_exec(*command, env=os.environ | cluster.variables() | address)
+    await asyncio.wait_for(has_sent.wait(), TIMEOUT)
+    process.kill()
+    await process.wait()
+    server.close()
+
+
 async def delete(cluster, client, workflow_id):
     """Deletes all runs of a workflow."""
     query = f"WorkflowId = '{workflow_id}'"
@@ -40,12 +77,18 @@ async def delete(cluster, client, workflow_id):
     await until(is_gone, "the deletion")
 
 
+async def is_waiting(handle):
+    return "TemporalWaitsForLimit" in (await handle.describe()).raw_info.search_attributes.indexed_fields
+
+
 async def test_a_backup_brings_back_workflows_and_then_their_namespace(cluster):
     name = cluster.create_namespace("orders", description="For sale")
     cluster.temporal("operator", "search-attribute", "create", "-n", name, "--name=Customer", "--type=Keyword")
     queue = "-n", name, "--task-queue", SLOW_QUEUE, "--task-queue-type=activity"
     cluster.temporal("task-queue", "config", "set", *queue, "--queue-rps-limit=77")
+    cluster.cli("task-queue", "limit", "set", "-n", name, "--task-queue", SLOW_QUEUE, "--max=55")
     client = await cluster.connect(name)
+    await Calls(client).deploy()
     async with worker(client):
         order = await resting_order(client, "order")
         await counted(client, "counter", [1, 2])
@@ -61,6 +104,8 @@ async def test_a_backup_brings_back_workflows_and_then_their_namespace(cluster):
         await large.signal(Part.deliver, "x" * 450_000)
     action = ScheduleActionStartWorkflow(Part.run, id="nightly", task_queue=QUEUE)
     await client.create_schedule("nightly", Schedule(action, ScheduleSpec(cron_expressions=["0 3 29 2 *"])))
+    cluster.cli("workflow-limit", "set", "-n", name, "--type=Order", "--max=1")
+    second = await client.start_workflow(Order.run, id="second", task_queue="nobody")
     before = {it: await events_of(client, it) for it in ("order", "counter", "large")}
     point = back_up(cluster)
 
@@ -88,20 +133,51 @@ async def test_a_backup_brings_back_workflows_and_then_their_namespace(cluster):
     events = (await order.fetch_history()).events
     assert any(it.HasField("child_workflow_execution_terminated_event_attributes") for it in events)
 
+    namespace_id = cluster.rpc("DescribeNamespace", namespace=name)["namespaceInfo"]["id"]
     cluster.temporal("operator", "namespace", "delete", "-n", name, "--yes")
     assert "not found" in cluster.cli("restore", "backup", "-n", name, *point, "-w", "order", succeeds=False)
-    assert restore(cluster, "backup", name, *point, "--all") == (8, 0)
-    assert "For sale" in cluster.temporal("operator", "namespace", "describe", "-n", name)
+    await interrupt(cluster, name, *point, "--all")
+    with pytest.raises(RPCError, match="being restored"):
+        await client.workflow_service.signal_workflow_execution(
+            SignalWorkflowExecutionRequest(
+                namespace=name, workflow_execution={"workflow_id": "counter"}, signal_name="add"
+            )
+        )
+    assert name in cluster.temporal("operator", "namespace", "list")
+    assert sum(restore(cluster, "backup", name, *point, "--all")) == 9
+    assert await events_of(client, "large") == before["large"]
+    described = cluster.temporal("operator", "namespace", "describe", "-n", name)
+    assert "For sale" in described and namespace_id in described
+    assert "55" in cluster.cli("task-queue", "limit", "list", "-n", name)
+    assert "v1" in cluster.temporal("worker", "deployment", "describe", "-n", name, "--name=shop")
     assert "Customer" in cluster.temporal("operator", "search-attribute", "list", "-n", name)
     assert "77" in cluster.temporal("task-queue", "config", "get", *queue)
     [pending] = (await order.describe()).raw_description.pending_activities
     assert (pending.attempt, pending.heartbeat_details.payloads[0].data) == (2, b'"half"')
     cluster.rpc("SignalWorkflowExecution", namespace=name, **signal)
     async with worker(client), worker(client, SLOW_QUEUE):
+        assert await is_waiting(second)
         await order.signal(Order.ship)
         assert await order.result() == ["early", "late", "packed", "once"]
+        assert (await Calls(client).poll("nobody")).task_token and (await Calls(client).poll("nobody")).task_token
+        assert not await is_waiting(second)
         await client.get_workflow_handle("counter").signal(Counter.add, -1)
         assert await client.get_workflow_handle("counter").result() == 3
+
+
+async def test_a_half_restored_namespace_can_be_deleted_and_restored_again(cluster):
+    name = cluster.create_namespace("orders")
+    calls = Calls(await cluster.connect(name))
+    await calls.start("large")
+    for n in range(4):
+        await calls.signal("large", str(n), "x" * 450_000)
+    point, deletion = back_up(cluster), ("operator", "namespace", "delete", "-n", name, "--yes")
+    cluster.temporal(*deletion)
+    await interrupt(cluster, name, *point, "--all")
+
+    cluster.temporal(*deletion)
+
+    assert restore(cluster, "backup", name, *point, "--all") == (1, 0)
 
 
 async def test_an_archived_failure_can_be_restored_and_reset(cluster, monkeypatch):
@@ -146,13 +222,56 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
         (events[1:], "does not begin with the start"),
         (events[:5] + events[6:], "event"),
         ([events[0] | {"novelty": 1}], "novelty"),
+        ([events[0] | {"userMetadata": {"summary": {"data": {"decoded": True}}}}], "encoded payloads"),
     ]:
         bad.write_text(json.dumps({"events": history}))
         assert problem in cluster.cli("restore", "history", "-n", name, bad, succeeds=False)
     assert (await client.count_workflows()).count == 0
 
+    # tctl shortens the values of enums, and the web UI may put the newest event first.
+    short = re.sub(
+        '"(?:EVENT_TYPE|TASK_QUEUE_KIND)_(.*?)"',
+        lambda it: f'"{it[1].title()}"'.replace("_", ""),
+        json.dumps(events[::-1]),
+    )
+    files[0].write_text(f'{{"events": {short}}}')
     assert restore(cluster, "history", name, *files, "--source-namespace", namespace) == (2, 0)
     assert restore(cluster, "history", name, files[0]) == (0, 1)
     async with worker(client), worker(client, SLOW_QUEUE):
         await client.get_workflow_handle("order").signal(Order.ship)
         assert await client.get_workflow_handle("order").result() == ["early", "late", "packed"]
+
+
+async def test_restored_runs_count_towards_workflow_limits(cluster, temporal, namespace, tmp_path):
+    theirs, name = Calls(await temporal.connect(namespace)), cluster.create_namespace("limited")
+    for id in "deep", "begun":
+        await theirs.start(id)
+    await theirs.complete("deep", fail(nested(70)))
+    await theirs.complete("begun", child("child"))
+    await theirs.poll("child")
+    await theirs.complete("begun")
+    await theirs.start("new")
+    # The child's history ends before its first task, for which its parent will not ask again.
+    for id, length in ("deep", None), ("begun", None), ("new", None), ("child", 1):
+        events = list(map(MessageToDict, (await theirs.events(id))[:length]))
+        (tmp_path / id).write_text(json.dumps({"events": events}))
+    cluster.cli("workflow-limit", "set", "-n", name, "--all-types", "--max=1")
+    ours = Calls(await cluster.connect(name))
+
+    assert restore(
+        cluster,
+        "history",
+        name,
+        tmp_path / "deep",
+        tmp_path / "begun",
+        tmp_path / "child",
+        "--source-namespace",
+        namespace,
+    ) == (3, 0)
+    assert restore(cluster, "history", name, tmp_path / "new") == (1, 0)
+
+    assert await ours.events("deep") == await theirs.events("deep")
+    await ours.complete("child", finish())
+    assert await is_waiting(ours.client.get_workflow_handle("new"))
+    await ours.complete("begun", finish())
+    await ours.complete("new", finish())

@@ -1,35 +1,19 @@
 """What is read from Temporal: the report of `migrate plan`, what it refuses, and the state that histories lack."""
 
+import asyncio
 import json
 import subprocess
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 
 import pytest
 from temporalio.api.operatorservice.v1 import ListSearchAttributesResponse
 from temporalio.api.workflowservice import v1 as api
-from temporalio.client import (
-    Schedule,
-    ScheduleActionStartWorkflow,
-    ScheduleIntervalSpec,
-    ScheduleOverlapPolicy,
-    SchedulePolicy,
-    ScheduleSpec,
-)
+from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
 
+from calls import FAILURE, HOUR, Calls, activity, attributes, child, fail, finish, nested, payloads
 from harness import PROGRAM, TIMEOUT, unique
 from proxy import proxy
 from servers import until
-
-HOUR = {"seconds": 3600}
-FAILURE = {"message": "declined", "application_failure_info": {}}
-
-
-def payloads(value):
-    return {"payloads": [{"metadata": {"encoding": b"json/plain"}, "data": json.dumps(value).encode()}]}
-
-
-def attributes(**values):
-    return {"indexed_fields": {name: payloads(value)["payloads"][0] for name, value in values.items()}}
 
 
 def plan(namespace, address, *flags, code=0):
@@ -38,79 +22,6 @@ def plan(namespace, address, *flags, code=0):
     result = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=TIMEOUT)
     assert result.returncode == code, result.stdout + result.stderr
     return result.stderr if code == 1 else json.loads(result.stdout)
-
-
-class Calls:
-    """Raw calls in one namespace, such as `calls.ListSchedules()`. A workflow's id is also its task queue."""
-
-    def __init__(self, client):
-        self.client = client
-
-    def __getattr__(self, name):
-        method = getattr(self.client.workflow_service, "".join(f"_{c.lower()}" if c.isupper() else c for c in name)[1:])
-        request = getattr(api, f"{name}Request")
-        return lambda **fields: method(request(namespace=self.client.namespace, **fields), retry=True)
-
-    async def start(self, id, **fields):
-        fields |= {"workflow_type": {"name": "Order"}, "task_queue": {"name": id}, "request_id": f"start-{id}"}
-        return await self.StartWorkflowExecution(workflow_id=id, workflow_task_timeout={"seconds": 120}, **fields)
-
-    async def poll(self, queue):
-        return await self.PollWorkflowTaskQueue(task_queue={"name": queue}, identity="worker")
-
-    async def complete(self, queue, *commands):
-        task = await self.poll(queue)
-        await self.RespondWorkflowTaskCompleted(task_token=task.task_token, commands=commands, identity="worker")
-
-    async def signal(self, id, request_id, value=None):
-        fields = {"signal_name": "paid", "request_id": request_id, "input": payloads(value), "identity": "shop"}
-        await self.SignalWorkflowExecution(workflow_execution={"workflow_id": id}, **fields)
-
-    async def describe(self, id):
-        return await self.DescribeWorkflowExecution(execution={"workflow_id": id})
-
-    async def events(self, id):
-        return (await self.client.get_workflow_handle(id).fetch_history()).events
-
-    async def listed(self, count, query=""):
-        async def is_listed():
-            return (await self.client.count_workflows(query)).count == count
-
-        await until(is_listed, f"{count} listed runs")
-
-    async def deploy(self):
-        fields = {"deployment_name": "shop", "build_id": "v1", "identity": "operator", "allow_no_pollers": True}
-        await self.SetWorkerDeploymentCurrentVersion(**fields)
-
-        async def is_listed():
-            return (await self.ListWorkerDeployments()).worker_deployments
-
-        await until(is_listed, "the deployment")
-
-    async def schedule(self, id, every, overlap=ScheduleOverlapPolicy.SKIP):
-        action = ScheduleActionStartWorkflow("Report", id=id, task_queue=id)
-        spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every)])
-        handle = await self.client.create_schedule(id, Schedule(action, spec, SchedulePolicy(overlap=overlap)))
-
-        async def is_listed():
-            return id in [entry.schedule_id for entry in (await self.ListSchedules()).schedules]
-
-        await until(is_listed, "the schedule")
-        return handle
-
-    async def limit(self, queue, rate):
-        update = {"rate_limit": {"requests_per_second": rate}}
-        await self.UpdateTaskQueueConfig(task_queue=queue, task_queue_type=2, update_queue_rate_limit=update)
-
-
-def activity(id, retry_after=timedelta(milliseconds=1)):
-    fields = {"activity_id": id, "activity_type": {"name": "Charge"}, "task_queue": {"name": id}}
-    fields |= {"start_to_close_timeout": HOUR, "retry_policy": {"initial_interval": retry_after}}
-    return {"command_type": 1, "schedule_activity_task_command_attributes": fields}
-
-
-def finish(result=None):
-    return {"command_type": 4, "complete_workflow_execution_command_attributes": {"result": payloads(result)}}
 
 
 @pytest.fixture(scope="module")
@@ -242,6 +153,27 @@ async def test_only_open_runs_are_refused_for_their_state(temporal, filled, info
     ]
 
 
+async def test_a_closed_run_whose_callback_keeps_failing_is_named(temporal, filled):
+    callback = {"callback": {"nexus": {"url": "https://example.com"}}, "state": 3, "attempt": 9}
+    with proxy(temporal) as source:
+        source.rewrite["DescribeWorkflowExecution"] = merging(
+            api.DescribeWorkflowExecutionResponse(callbacks=[callback])
+        )
+        findings = plan(filled, source.address, "--public-api", code=2)["findings"]
+
+    assert ("failing-callback", "workflow closed") in [(it["kind"], it["subject"].split(",")[0]) for it in findings]
+
+
+async def test_buffered_actions_without_a_scheduler_workflow_are_named(temporal, filled):
+    other = api.DescribeWorkflowExecutionResponse(workflow_execution_info={"type": {"name": "other"}})
+    with proxy(temporal) as source:
+        source.rewrite["DescribeSchedule"] = merging(api.DescribeScheduleResponse(info={"buffer_size": 1}))
+        source.rewrite["DescribeWorkflowExecution"] = merging(other)
+        findings = plan(filled, source.address, code=2)["findings"]
+
+    assert [(it["kind"], it["subject"]) for it in findings] == [("buffered-actions", "schedule yearly")]
+
+
 def test_settings_that_cannot_move_are_named(temporal, shop):
     described = {"replication_config": {"clusters": [{}]}, "config": {"history_archival_state": 2}}
     with proxy(temporal) as source:
@@ -266,6 +198,8 @@ async def test_a_plan_names_what_only_temporal_can_continue(temporal, namespace)
     target = f"--target-namespace={namespace}", "--target-task-queue=billing"
     temporal.temporal("operator", "nexus", "endpoint", "create", f"--name={endpoint}", *target)
     await calls.start("hidden", search_attributes=attributes(TemporalNamespaceDivision="Internal"))
+    await calls.start("done", search_attributes=attributes(TemporalNamespaceDivision="TemporalBatcher"))
+    await calls.complete("done", finish())
     await calls.start("job", search_attributes=attributes(TemporalNamespaceDivision="TemporalBatcher"))
     await calls.start("handler", completion_callbacks=[{"nexus": {"url": "temporal://system"}}])
     await calls.start("caller")
@@ -273,25 +207,25 @@ async def test_a_plan_names_what_only_temporal_can_continue(temporal, namespace)
     await calls.complete("caller", {"command_type": 17, "schedule_nexus_operation_command_attributes": operation})
     fields = {"activity_type": {"name": "Mail"}, "task_queue": {"name": "mail"}, "start_to_close_timeout": HOUR}
     await calls.StartActivityExecution(activity_id="mail", request_id="mail", **fields)
-    schedule = await calls.schedule("yearly", timedelta(days=365), ScheduleOverlapPolicy.BUFFER_ALL)
-    await schedule.trigger()
-    # Temporal merges two triggers that arrive together.
-    await calls.poll("yearly")
-    await schedule.trigger()
+    await calls.start("temporal-sys-activity:mine", task_queue={"name": "mine"})
+    await calls.start("deep")
+    await calls.complete("deep", fail(nested(85)))
     expected = {
         "hidden-workflow": "workflow hidden",
         "batch-job": "batch job job",
+        "closed-hidden-workflow": "workflow done",
         "nexus-caller": "workflow handler",
         "pending-nexus-operation": "workflow caller",
         "nexus-endpoint": f"Nexus endpoint {endpoint}",
         "running-standalone": "standalone activities",
-        "buffered-actions": "schedule yearly",
+        "reserved-id": "workflow temporal-sys-activity:mine",
+        "bad-history": "workflow deep",
     }
 
     def names_all():
         findings = plan(namespace, temporal.address, code=2)["findings"]
         assert {it["kind"]: it["subject"].split(",")[0] for it in findings} == expected
-        return all(it["remedy"] and it["is_blocking"] for it in findings)
+        return all(it["remedy"] and it["is_blocking"] != it["kind"].startswith("closed") for it in findings)
 
     await until(names_all, "the findings")
 
@@ -318,7 +252,7 @@ async def test_the_state_that_histories_lack_moves(temporal, cluster, flags):
     await old.listed(4)
 
     with proxy(temporal, is_admin_closed=bool(flags)) as source:
-        cluster.migrate("start", namespace, "--temporal-address", source.address, "--wait", *flags)
+        cluster.migrate("start", namespace, "--temporal-address", source.address, "--wait", "--rate=5000", *flags)
         new = Calls(await cluster.connect(namespace))
         await new.signal("long", "late")
         if not flags:
@@ -345,8 +279,7 @@ async def test_the_state_that_histories_lack_moves(temporal, cluster, flags):
     assert queue.config.queue_rate_limit.rate_limit.requests_per_second == 5
 
     # The buffered actions follow each other without a gap, and each gets the result of the one before.
-    fail = {"command_type": 5, "fail_workflow_execution_command_attributes": {"failure": FAILURE}}
-    await new.complete("report", fail)
+    await new.complete("report", fail())
     third = (await new.poll("report")).history.events[0].workflow_execution_started_event_attributes
     assert json.loads(third.last_completion_result.payloads[0].data) == "first"
     actions = (await new.DescribeSchedule(schedule_id="report")).info.recent_actions
@@ -363,15 +296,13 @@ async def test_the_state_that_histories_lack_moves(temporal, cluster, flags):
 async def test_a_cutover_waits_until_a_parent_has_seen_its_child_close(temporal, cluster, namespace):
     old = Calls(await temporal.connect(namespace))
     await old.start("parent")
-    child = {"workflow_id": "child", "workflow_type": {"name": "Order"}, "task_queue": {"name": "child"}}
-    child |= {"workflow_task_timeout": {"seconds": 120}}
-    await old.complete("parent", {"command_type": 11, "start_child_workflow_execution_command_attributes": child})
+    await old.complete("parent", child("child"))
     task = await old.poll("child")
     await old.listed(2)
 
     with proxy(temporal) as source:
         source.freeze("parent")
-        cluster.migrate("start", namespace, "--temporal-address", source.address, "--wait")
+        cluster.migrate("start", namespace, "--temporal-address", source.address, "--wait", "--rate=5000")
         new = Calls(await cluster.connect(namespace))
         await new.RespondWorkflowTaskCompleted(task_token=task.task_token, commands=[finish()], identity="worker")
         assert "has not seen it close" in cluster.migrate("cutover", namespace, "--max-pause=2s", succeeds=False)
@@ -379,3 +310,70 @@ async def test_a_cutover_waits_until_a_parent_has_seen_its_child_close(temporal,
         cluster.migrate("cutover", namespace, "--watch=1s", "--max-pause=60s")
 
     assert (await new.events("parent"))[-1].HasField("child_workflow_execution_completed_event_attributes")
+
+
+async def test_a_failure_during_the_cutover_pauses_its_schedule(temporal, cluster, namespace):
+    old = Calls(await temporal.connect(namespace))
+    await (await old.schedule("report", timedelta(days=365), pause_on_failure=True)).trigger()
+    task = await old.poll("report")
+    await old.listed(1)
+
+    with proxy(temporal) as source:
+        cluster.migrate("start", namespace, "--temporal-address", source.address, "--wait", "--rate=5000")
+        new, loop = Calls(await cluster.connect(namespace)), asyncio.get_running_loop()
+
+        def fail_once_paused(response):
+            asyncio.run_coroutine_threadsafe(new.respond(task, fail()), loop).result(TIMEOUT)
+            del source.rewrite["GetWorkflowExecutionHistory"]
+            return response
+
+        # That is the cutover's first reading of the schedule's last result.
+        source.rewrite["GetWorkflowExecutionHistory"] = fail_once_paused
+        await asyncio.to_thread(cluster.migrate, "cutover", namespace, "--watch=1s", "--max-pause=60s")
+
+    state = (await new.DescribeSchedule(schedule_id="report")).schedule.state
+    assert state.paused and state.notes.endswith(FAILURE["message"])
+
+
+async def test_a_deletion_that_temporal_has_not_finished_takes_effect(temporal, cluster, namespace):
+    old = Calls(await temporal.connect(namespace))
+    await old.start("order")
+    await old.complete("order", finish())
+    await old.listed(1, "ExecutionStatus = 'Completed'")
+
+    with proxy(temporal) as source:
+        cluster.migrate("start", namespace, "--temporal-address", source.address, "--wait", "--rate=5000")
+        new = Calls(await cluster.connect(namespace))
+        source.ignored.add("DeleteWorkflowExecution")
+        await new.DeleteWorkflowExecution(workflow_execution={"workflow_id": "order"})
+        cluster.migrate("cutover", namespace, "--watch=1s", "--max-pause=60s")
+
+    assert (await new.client.count_workflows()).count == 0
+
+
+@pytest.mark.full
+async def test_a_backfill_that_is_starting_workflows_prevents_a_cutover(temporal, cluster, namespace):
+    old = Calls(await temporal.connect(namespace))
+    schedule = await old.schedule("report", timedelta(days=1), ScheduleOverlapPolicy.ALLOW_ALL)
+    cluster.migrate("start", namespace, "--temporal-address", temporal.address, "--wait", "--rate=5000")
+    await schedule.backfill(ScheduleBackfill(*[datetime(it, 1, 1, tzinfo=timezone.utc) for it in (1990, 2020)]))
+    await old.poll("report")
+
+    assert "a backfill is starting" in cluster.migrate("cutover", namespace, "--max-pause=60s", succeeds=False)
+    await schedule.delete()
+
+
+@pytest.mark.full
+async def test_the_settings_of_many_task_queues_move(temporal, cluster, namespace):
+    old, queues = Calls(await temporal.connect(namespace)), [f"queue-{n:03}" for n in range(300)]
+    await old.start("order")
+    await old.complete("order", *map(activity, queues), finish())
+    await old.limit(queues[-1], 5)
+    await old.listed(1, "ExecutionStatus = 'Completed'")
+
+    cluster.migrate("start", namespace, "--temporal-address", temporal.address, "--wait", "--rate=5000")
+    cluster.migrate("cutover", namespace, "--watch=1s", "--max-pause=60s")
+
+    new = Calls(await cluster.connect(namespace))
+    queue = await new.DescribeTaskQueue(task_queue={"name": queues[-1]}, task_queue_type=2, report_config=True)
+    assert queue.config.queue_rate_limit.rate_limit.requests_per_second == 5

@@ -44,7 +44,7 @@ use crate::workflow::event;
 use crate::{payload, reply, validate};
 
 pub(crate) use heartbeat::heartbeat_activity;
-pub(crate) use operator::{pause_activity, reset_activity, unpause_activity, update_activity_options};
+pub(crate) use operator::{current_options, pause_activity, reset_activity, unpause_activity, update_activity_options};
 pub(crate) use respond::{cancel_activity, complete_activity, fail_activity};
 pub(crate) use start::{start_activity, start_eagerly, started_eagerly, undo_activity_start};
 pub(crate) use timeout::{due, only_offers, wake};

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | no limit applies | none |
 //! | continue-as-new or reset of a run whose permit counts towards the same limits | takes over the permit |
+//! | imported, and has begun | gets a permit, even above the limit |
 //! | any other, including a retry and a cron run | waits |
 //!
 //! The shard's copy of the metadata may be stale. A run that escapes a new limit is found by `CountWorkflow`.
@@ -119,6 +120,17 @@ pub(crate) fn enroll(draft: &Draft<'_>, run: &mut Run, previous: Option<&Run>) {
     run.head.admission = Some(Box::new(Admission { is_waiting: !has_permit, has_permit, ..state }));
 }
 
+/// Applies the limits to an imported run, whatever an earlier copy of it had.
+pub(crate) fn enroll_imported(draft: &mut Draft<'_>, run_id: &str) {
+    let state = state_of(draft, draft.run(run_id)).filter(|_| draft.run(run_id).is_running());
+    let run = draft.run_mut(run_id);
+    if state.is_some() || run.head.admission.is_some() {
+        let state = state.map(|it| Admission { is_waiting: !has_begun(run), has_permit: has_begun(run), ..it });
+        run.head.admission = Some(Box::new(state.unwrap_or_default()));
+        update_attribute(run);
+    }
+}
+
 /// Handles a broker's claim of a run in the admission queue. The shard has checked the claim's ticket.
 pub(crate) fn admit(mut draft: Draft<'_>, input: &AdmitWorkflow) -> Step {
     let run_id = &input.run_id;
@@ -217,7 +229,9 @@ fn is_parent(run: &Run) -> bool {
 }
 
 fn has_begun(run: &Run) -> bool {
-    run.has_started_task() || run.head.next_workflow_task_attempt > 1 || has_state(run)
+    // The depth of such a run is unknown, so it could wait for its own parent's permit.
+    let is_deep_import = run.head.import_id != 0 && depth(run) >= DEPTH_IN_HISTORY;
+    run.has_started_task() || run.head.next_workflow_task_attempt > 1 || has_state(run) || is_deep_import
 }
 
 /// Returns whether the workflow's code has run, in this run or in the one that it continues.

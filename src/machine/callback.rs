@@ -24,6 +24,7 @@ mod trigger;
 
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 
 use bristlecone_proto::entity::CallbackAttempted;
 use bristlecone_proto::record::{self, CallState};
@@ -102,6 +103,20 @@ pub(crate) fn attempted(mut draft: Draft<'_>, input: &CallbackAttempted) -> Step
         }
     }
     draft.finish(reply::done())
+}
+
+/// Records which of an imported run's callbacks for its close have finished, according to those that are `known`.
+pub(crate) fn import_finished(run: &mut Run, known: &[record::Callback]) {
+    fn target(row: &record::Callback) -> Option<&callback::Variant> {
+        row.callback.as_ref()?.variant.as_ref()
+    }
+    let is_finished = |row: &&record::Callback| matches!(row.state(), CallbackState::Succeeded | CallbackState::Failed);
+    for (number, row) in registered(run).collect::<Vec<_>>() {
+        if let Some(found) = known.iter().filter(is_finished).find(|it| target(it) == target(&row)) {
+            let call = found.call.clone().map(|call| CallState { due: None, ..call });
+            run.callbacks.put(number, record::Callback { state: found.state, call, ..row });
+        }
+    }
 }
 
 /// Iterates over the callbacks for the run's close, in the order of their numbers.

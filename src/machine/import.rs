@@ -33,7 +33,7 @@ use bristlecone_proto::{EntityKind, record};
 use crate::entity::draft::Draft;
 use crate::entity::{Run, ids, staging};
 use crate::reply::code;
-use crate::time::nanos;
+use crate::time::{nanos, timestamp};
 use crate::workflow::{child, reset};
 use crate::{Limits, Step, Violation, reply, schedule};
 
@@ -181,19 +181,19 @@ fn publish(
     state::apply(draft, run_id, state, input.is_copy, !is_recopy)?;
     let is_current = becomes_current(draft, draft.run(run_id), state, input.is_copy)?;
     draft.publish_imported(run_id, is_current);
-    let (now, run) = (draft.ctx().now.0, draft.run(run_id));
-    let (is_open, lacks_task) = (run.is_running(), lacks_first_task(run));
+    let (now, run) = (draft.ctx().now.0, draft.run_mut(run_id));
+    let is_open = run.is_running();
+    if is_open && lacks_first_task(run) {
+        // Its parent may have closed, and never record the start. A deadline adds no event while the namespace is held.
+        run.head.first_task_backoff_until = Some(timestamp(run.start_time.max(1)));
+    }
     if input.is_copy {
-        let is_unsettled = is_open && (lacks_task || !reset::unanswered(run).is_empty());
-        draft.run_mut(run_id).head.is_unsettled = is_unsettled;
+        run.head.is_unsettled = is_open && !reset::unanswered(run).is_empty();
     } else if is_open {
         reset::resend(draft, run_id, &part.pending_events)?;
         child::await_children(draft, run_id);
-        if lacks_task {
-            draft.schedule_workflow_task(run_id);
-        }
     } else {
-        draft.run_mut(run_id).head.restored_time = now;
+        run.head.restored_time = now;
     }
     Ok(())
 }

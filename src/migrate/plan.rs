@@ -12,9 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::Limits;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::record::SourceFinding;
-use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use tonic::Code;
@@ -45,8 +43,6 @@ pub struct Options {
     pub is_thorough: bool,
     /// The most calls per second, for the survey and for the estimate of the copy.
     pub rate: u32,
-    /// The current time.
-    pub now: UnixNanos,
 }
 
 /// The result of a survey.
@@ -130,7 +126,6 @@ pub async fn survey(connection: Arc<dyn Temporal>, options: &Options, report: im
     survey.read_schedules().await?;
     survey.plan.deployments = survey.source.read_deployments().await?.len();
     survey.plan.task_queue_configs = survey.source.count_queue_configs().await?;
-    let settings_time = paced.take_usage().time;
     for finding in survey.source.check().await? {
         survey.note(finding);
     }
@@ -138,7 +133,7 @@ pub async fn survey(connection: Arc<dyn Temporal>, options: &Options, report: im
     let calls = (plan.open.count + plan.closed.count) * CALLS_PER_RUN;
     plan.copy_time = Duration::from_secs(calls.div_ceil(u64::from(options.rate.max(1))));
     let busy_time = run_call.saturating_mul(u32::try_from(plan.busy_runs * CALLS_PER_RUN).unwrap_or(u32::MAX));
-    plan.pause = PAUSE_BASE + busy_time.saturating_add(settings_time) / READS_MAX;
+    plan.pause = PAUSE_BASE + busy_time / READS_MAX;
     Ok(plan)
 }
 
@@ -226,9 +221,8 @@ impl Survey<'_> {
         let mut token = Bytes::new();
         loop {
             let page = self.source.list_schedules(token).await?;
-            let now = self.options.now;
             let reads: Vec<_> =
-                page.items.into_iter().map(|id| read_schedule(self.source.clone(), id, now).boxed()).collect();
+                page.items.into_iter().map(|id| read_schedule(self.source.clone(), id).boxed()).collect();
             let mut reads = stream::iter(reads).buffered(READS_MAX as usize);
             while let Some(exists) = reads.next().await {
                 let exists = self.unless_refused(exists)?.unwrap_or(true);
@@ -285,7 +279,7 @@ async fn read_history(source: &Source, run: &Run) -> Result<()> {
 }
 
 /// Returns whether the schedule still exists.
-async fn read_schedule(source: Source, id: String, now: UnixNanos) -> Result<bool> {
+async fn read_schedule(source: Source, id: String) -> Result<bool> {
     let Some(description) = source.read_schedule(&id).await? else { return Ok(false) };
-    source.import_schedule(&id, description, timestamp(now)).await.map(|_| true)
+    source.check_schedule(&id, &description).await.map(|()| true)
 }

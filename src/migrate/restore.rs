@@ -10,6 +10,7 @@
 mod archive;
 mod backup;
 mod json;
+mod settings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -113,7 +114,7 @@ impl<'a> Restorer<'a> {
             namespace: name.to_owned(),
             settings: origin.settings.map(|(settings, _)| Namespace { migration: None, ..settings.clone() }),
             source_cluster_id: origin.settings.map_or("", |(_, cluster_id)| cluster_id).to_owned(),
-            finish: false,
+            ..RestoreNamespaceRequest::default()
         };
         let RestoreNamespaceResponse { namespace_id: to_id, is_held } =
             retry(async || admin.clone().restore_namespace(request.clone()).await).await?;

@@ -1,7 +1,8 @@
 //! Reads a namespace at Temporal, in the form that the importer takes.
 //!
 //! # Contract
-//! Nothing here changes the source, and no failed call is retried. Whatever is not understood is refused by name.
+//! Only [`Source::complete_schedule`] writes to the source, and no failed call is retried. Whatever is not understood
+//! is refused by name.
 //!
 //! A run is read in two steps: its state, and then its history up to the event at which that state ends. The two
 //! therefore agree, however the run changes meanwhile. The state comes from Temporal's admin service. The public API
@@ -38,18 +39,21 @@ use prost::Message;
 use prost_types::Timestamp;
 use tonic::{Code, Status};
 
+pub(crate) use self::events::decode_whole;
 pub use self::events::{Relative, client_identity, linked_run_id, relatives};
 pub use self::history::History;
-pub use self::metadata::Deployment;
+pub use self::metadata::{Deployment, Metadata};
+pub(crate) use self::metadata::{deployment_changes, queue_change};
 pub use self::run::Run;
+pub use self::schedule::has_manual_actions;
 use crate::temporal::{self, Client};
 
 /// The releases whose stored state we know.
 const VERSIONS: [&str; 2] = ["1.31", "1.32"];
 /// The number of items to ask for in a page of a listing.
 const PAGE_SIZE: i32 = 500;
-/// The most task queues whose configuration is copied. Each costs calls while applications are paused.
-const TASK_QUEUES_MAX: usize = 256;
+/// The most task queues whose configuration is read. Each costs three calls in every sweep.
+const TASK_QUEUES_MAX: usize = 10_000;
 
 /// A namespace at Temporal. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -97,8 +101,8 @@ pub enum Listing {
     Closed,
     /// Runs that closed at or after this time of Temporal's clock.
     ClosedSince(Timestamp),
-    /// Runs that started at or after this time of Temporal's clock.
-    StartedSince(Timestamp),
+    /// Runs that a schedule started at or after this time of Temporal's clock.
+    ScheduledSince(Timestamp),
 }
 
 /// A page of a listing.
@@ -179,9 +183,7 @@ impl Source {
     pub async fn list_runs(&self, listing: Listing, token: Bytes) -> Result<Page<Listed>> {
         let page = self.list(listing.query(), token).await?;
         let listed = |info: WorkflowExecutionInfo| {
-            if info.close_time.is_none() {
-                self.note_task_queue(&info.task_queue);
-            }
+            self.note_task_queue(&info.task_queue);
             let execution = info.execution.unwrap_or_default();
             Listed {
                 workflow_id: execution.workflow_id,
@@ -256,7 +258,9 @@ impl Listing {
             Self::Open => "CloseTime IS NULL".to_owned(),
             Self::Closed => "CloseTime IS NOT NULL".to_owned(),
             Self::ClosedSince(time) => format!("CloseTime >= '{}'", format(time)),
-            Self::StartedSince(time) => format!("StartTime >= '{}'", format(time)),
+            Self::ScheduledSince(time) => {
+                format!("StartTime >= '{}' AND TemporalScheduledById IS NOT NULL", format(time))
+            }
         }
     }
 }

@@ -56,6 +56,11 @@ pub struct Checked {
 pub trait Screen {
     /// Returns whether the field stays in the request. Removing one copies the messages that enclose it.
     fn keeps(&mut self, field: &Seen<'_>) -> bool;
+
+    /// Returns whether a long chain of failure causes is cut short. Otherwise it counts like any other nesting.
+    fn cuts_causes(&self) -> bool {
+        true
+    }
 }
 
 /// Keeps every field.
@@ -196,7 +201,7 @@ struct Scan<'a> {
 
 impl Scan<'_> {
     fn message(&mut self, shape: &Shape, bytes: &[u8], mut nesting: Nesting) -> Outcome {
-        if let Some(note) = note_in_place_of(shape, nesting) {
+        if let Some(note) = note_in_place_of(shape, nesting).filter(|_| self.screen.cuts_causes()) {
             return Ok(Some(note));
         }
         if nesting.messages == DEPTH_MAX {

@@ -8,7 +8,6 @@ use bristlecone_base::stdio;
 use bristlecone_migrate::plan::{self, Findings, Options, Plan, Runs};
 use bristlecone_migrate::source::Error;
 use bristlecone_migrate::temporal::{Dialer, SystemDialer, check_connection};
-use bristlecone_storage::runtime::{Clock, SystemClock};
 use serde_json::json;
 use tonic::Code;
 
@@ -38,7 +37,7 @@ pub(crate) struct Flags {
     #[arg(long)]
     thorough: bool,
     /// Most calls per second to Temporal.
-    #[arg(long, value_name = "CALLS", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "CALLS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
     /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
@@ -56,7 +55,6 @@ pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
         public_only: flags.public_api,
         is_thorough: flags.thorough,
         rate: flags.rate,
-        now: SystemClock.wall(),
     };
     let reported = Cell::new(Instant::now());
     let report = |plan: &Plan| {

@@ -7,16 +7,14 @@ use anyhow::{Context, ensure};
 use bristlecone_backup::{PointRef, PointSelector, Repository, format_time};
 use bristlecone_base::stdio;
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
-use bristlecone_migrate::export::{RoutingChange, routing_changes};
-use bristlecone_migrate::restore::{Observer, Origin, Outcome, Selection};
+use bristlecone_migrate::restore::{Observer, Origin, Selection};
 use bristlecone_proto::EntityKind;
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_storage::runtime::{Clock, SystemClock, UnixNanos};
 use clap::ArgGroup;
 
-use super::{CALL_TIMEOUT, Destination};
+use super::Destination;
 use crate::backup::{Download, Source, byte_progress, parse_time, point_or_newest};
-use crate::cluster::client::{retry, rpc_error};
+use crate::cluster::client::rpc_error;
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("selection").required(true).multiple(true)))]
@@ -80,38 +78,13 @@ async fn restore(args: &Args, repository: &Repository, point: &PointRef, observe
 
     let settings = args.all.then_some((namespace, repository.cluster_id()));
     let restorer = args.destination.open(Origin { name: &name, id: &namespace.id, settings }, observer).await?;
+    let is_new = args.all && restorer.is_held();
+    if is_new {
+        restorer.restore_settings(&view).await?;
+    }
     restorer.restore_rows(&*rows, &selection, SystemClock.wall()).await?;
-    if args.all && restorer.is_held() {
+    if is_new {
         restorer.finish().await.map_err(rpc_error)?;
-        restore_routing(args, &view, &namespace.id, observer).await?;
-    }
-    Ok(())
-}
-
-/// Sets the routing of a namespace that has just been created. A held namespace would refuse these calls.
-async fn restore_routing(args: &Args, view: &MetaView, id: &str, observer: Observer<'_>) -> anyhow::Result<()> {
-    let scope = &args.destination.scope;
-    let mut client = WorkflowServiceClient::new(scope.target.channel(CALL_TIMEOUT).await?);
-    for (subject, change) in routing_changes(view, id, &scope.namespace()?) {
-        let client = &mut client;
-        let result = match change {
-            RoutingChange::Current(it) => {
-                retry(client, async |to| to.set_worker_deployment_current_version(it.clone()).await).await.map(drop)
-            }
-            RoutingChange::Ramping(it) => {
-                retry(client, async |to| to.set_worker_deployment_ramping_version(it.clone()).await).await.map(drop)
-            }
-            RoutingChange::Queue(it) => {
-                retry(client, async |to| to.update_task_queue_config(it.clone()).await).await.map(drop)
-            }
-        };
-        if let Err(status) = result {
-            observer(&subject, Outcome::Failed(rpc_error(status).to_string()));
-        }
-    }
-    for (_, queue, _) in view.concurrency_limits().iter().filter(|(namespace_id, _, _)| *namespace_id == id) {
-        let subject = if queue.is_empty() { "the workflow limits".into() } else { format!("the limit of {queue:?}") };
-        observer(&subject, Outcome::Failed("limits are not restored; set them again".into()));
     }
     Ok(())
 }

@@ -365,7 +365,7 @@ fn next_attempt_time(activity: &record::Activity) -> UnixNanos {
 }
 
 /// Returns the activity's current options.
-pub(super) fn current_options(activity: &record::Activity) -> ActivityOptions {
+pub(crate) fn current_options(activity: &record::Activity) -> ActivityOptions {
     ActivityOptions {
         task_queue: Some(TaskQueue { name: activity.task_queue.clone(), ..TaskQueue::default() }),
         schedule_to_close_timeout: activity.schedule_to_close_timeout,

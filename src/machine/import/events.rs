@@ -82,6 +82,7 @@ pub(super) fn accept(run: &mut Run, event: &HistoryEvent, has_all_pending: bool)
         return Err(reply::invalid_argument(format!("event {} is invalid: {fault}", event.event_id)));
     }
     run.head.task_id_base = run.head.task_id_base.max(event.task_id - event.event_id);
+    run.head.is_parent |= matches!(event.attributes, Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(_)));
     if let Some(A::WorkflowTaskFailedEventAttributes(a)) = &event.attributes
         && a.cause() == WorkflowTaskFailedCause::ResetWorkflow
         && a.new_run_id == run.id

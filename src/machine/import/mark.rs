@@ -19,16 +19,12 @@ const COPIER_RUNS_MAX: usize = 256;
 
 /// Handles `AddMark`.
 pub(crate) fn add(mut draft: Draft<'_>, input: &AddMark) -> Step {
-    let now = draft.ctx().now.0;
     let record = draft.record_mut();
     // The outbox's sequence never repeats a number, even after the entity has been without a record.
     let counter = record.next_send;
     record.next_send += 1;
-    let mark = record.mark.get_or_insert_with(|| Mark { floor: counter, since: now, ..Mark::default() }.into());
+    let mark = record.mark.get_or_insert_with(|| Mark { floor: counter, ..Mark::default() }.into());
     mark.counter = counter;
-    if input.is_from_gateway {
-        mark.gateway_counter = counter;
-    }
     let before = mark.runs.len();
     // A client may name anything as a run, but no source has a run with such an id.
     mark.runs.extend(input.run_ids.iter().filter(|id| ids::is_uuid(id)).map(|id| (id.clone(), counter)));

@@ -15,8 +15,8 @@ use crate::entity::draft::{Draft, current_queue};
 use crate::time::{UnixNanos, duration_nanos, nanos};
 use crate::validate::json;
 use crate::workflow::event::{self, Link};
-use crate::workflow::reset;
-use crate::{activity, reply};
+use crate::workflow::{fold, reset};
+use crate::{activity, callback, reply};
 
 /// Counts from a source leave room to go on counting.
 const ATTEMPT_MAX: i32 = i32::MAX / 2;
@@ -72,6 +72,7 @@ pub(super) fn normalize(draft: &mut Draft<'_>, run_id: &str) -> Result<(), Rejec
     if let Some(task) = &mut run.head.workflow_task {
         // No worker has a sticky queue here. A task that has events is treated like a first attempt.
         (task.queue, task.schedule_to_start_timeout, task.attempt) = (Some(queue), None, 1);
+        run.head.next_workflow_task_attempt = 1;
     } else if let Some(versioning) = &mut run.head.versioning {
         versioning.version_transition = None;
     }
@@ -115,7 +116,7 @@ pub(super) fn apply(
     is_copy: bool,
     has_all_pending: bool,
 ) -> Result<(), Rejection> {
-    let now = draft.now();
+    let (now, limits) = (draft.now(), draft.ctx().limits);
     let run = draft.run_mut(run_id);
     if run.head.next_event_id != state.next_event_id {
         let (last, expected) = (run.head.next_event_id - 1, state.next_event_id.saturating_sub(1));
@@ -124,8 +125,18 @@ pub(super) fn apply(
     run.head.transitions = state.transitions.min(TRANSITIONS_MAX).max(run.head.transitions).max(1);
     run.head.reset_run_id.clone_from(&state.reset_run_id);
     run.head.cancel_request_id.clone_from(&state.cancel_request_id);
-    if let Some(task) = state.workflow_task.as_ref().filter(|task| task.attempt > 1 && run.is_running()) {
+    if let Some(time) =
+        state.start_time.filter(|time| run.head.reset_start_time.is_some() && events::is_valid_time(time))
+    {
+        (run.start_time, run.head.reset_start_time) = (nanos(&time), Some(time));
+    }
+    if !run.is_running() {
+        callback::import_finished(run, &state.callbacks);
+    } else if let Some(task) = state.workflow_task.as_ref().filter(|task| task.attempt > 1) {
         add_retried_task(run, task)?;
+        // Only the first of the failures has an event.
+        run.head.workflow_task_problems = run.head.workflow_task_problems.max(task.attempt.min(ATTEMPT_MAX) - 1);
+        fold::workflow_task::report_problems(run, limits);
     }
     if run.head.next_workflow_task_attempt > 1 {
         // The retry of a failed task is always pending, and has no event.
@@ -266,6 +277,11 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
         imported_start: known.started_time.filter(|_| is_copy),
         ..known.clone()
     };
+    if updated.original_options.is_none() {
+        // Temporal reads them from the scheduled event.
+        let original = folded.original_options.clone().unwrap_or_else(|| activity::current_options(&folded));
+        updated.original_options = Some(original).filter(|original| *original != activity::current_options(&updated));
+    }
     let is_due = updated.scheduled_time.as_ref().map_or(0, nanos) <= now;
     updated.offered = is_open && is_due && !updated.paused && !activity::is_started(&updated);
     if updated != folded {

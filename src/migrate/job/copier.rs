@@ -13,7 +13,7 @@ use bristlecone_machine::reply::code;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{AddMark, EntityId, ImportProgress, Rejection};
-use bristlecone_proto::migration::{Finding, finding};
+use bristlecone_proto::migration::{Finding, Phase, finding};
 use bristlecone_proto::node::mark_page::Item;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::report::{Activity, LIST_MAX, found};
 use super::session::Session;
-use super::{DEPLOYMENT_MARK, Error, HISTORY_KIB_MAX, QUEUE_MARK, Result, call_deadline};
+use super::{DELETION_MARK, DEPLOYMENT_MARK, Error, HISTORY_KIB_MAX, QUEUE_MARK, Result, call_deadline};
 use crate::source::{self, Metadata, Relative, Run, Source};
 
 /// The pause between two passes, in which the changes of a busy workflow add up to one copy.
@@ -159,6 +159,11 @@ impl Session<'_> {
                 if let Some(part) = deployment.or(id.strip_prefix(QUEUE_MARK).map(Metadata::Queue)) {
                     Box::pin(self.copy_metadata(part)).await?;
                 }
+                if let Some(deleted) = id.strip_prefix(DELETION_MARK)
+                    && !Box::pin(self.follow_deletion(deleted, &named)).await?
+                {
+                    return Ok(Copied::unsettled("Temporal has not deleted it yet"));
+                }
                 let workflow = Workflow { session: self, source: self.source().await?, entity, mark, run_ids: named };
                 Box::pin(workflow.copy(seen)).await
             }
@@ -167,6 +172,22 @@ impl Session<'_> {
                 Err(Error::Refused { subject: subject(entity), message: "a standalone execution cannot move".into() })
             }
         }
+    }
+
+    /// Removes the copies of runs that Temporal deletes. Returns `false` if one could still be copied again, which only
+    /// its deletion there or the seal rules out.
+    async fn follow_deletion(&self, workflow_id: &str, run_ids: &[String]) -> Result<bool> {
+        let (source, entity) = (self.source().await?, self.entity(EntityKind::Workflow, workflow_id));
+        if self.inspect(&entity, "").await?.mark.is_some() {
+            return Ok(false);
+        }
+        for run_id in run_ids {
+            if self.migration().phase() != Phase::Sealed && source.read_run(workflow_id, run_id).await?.is_some() {
+                return Ok(false);
+            }
+            self.ctx.router.remove_copy(&entity, run_id, 0).await?;
+        }
+        Ok(true)
     }
 
     /// Marks an entity, with runs that may not be its current one.

@@ -43,6 +43,8 @@ use crate::temporal::Dialer;
 pub const DEPLOYMENT_MARK: &str = "bristlecone-deployment:";
 /// The same for the configuration of a task queue, which Temporal cannot list at all.
 pub const QUEUE_MARK: &str = "bristlecone-task-queue:";
+/// The same for a workflow whose named runs Temporal has promised to delete. Nothing there shows that until it has.
+pub const DELETION_MARK: &str = "bristlecone-deletion:";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);

@@ -132,7 +132,7 @@ impl Session<'_> {
             } else if state.paused {
                 return Ok(());
             } else if let Some(([first, resumed], former)) = parse_notes(RESUMING, &state.notes) {
-                let missed = [first, last_missed(&description, first, resumed)];
+                let missed = [first, last_missed(&description, first, resumed, self.ctx.clock.wall())];
                 if !state.limited_actions {
                     self.patch(&source, id, &description, backfill(missed, former)).await?;
                     continue;
@@ -237,12 +237,20 @@ fn undo_pause(description: &mut DescribeScheduleResponse) -> Option<UnixNanos> {
 }
 
 /// Returns the end of the times from `first` on that a schedule has missed before it was `resumed`.
-fn last_missed(description: &DescribeScheduleResponse, first: UnixNanos, resumed: UnixNanos) -> UnixNanos {
+fn last_missed(
+    description: &DescribeScheduleResponse,
+    first: UnixNanos,
+    resumed: UnixNanos,
+    now: UnixNanos,
+) -> UnixNanos {
     let info = description.info.clone().unwrap_or_default();
     let recent = info.recent_actions.iter().filter_map(|action| action.schedule_time.as_ref().map(nanos));
     let since: Vec<UnixNanos> = recent.filter(|time| *time >= first).collect();
     let next = since.iter().copied().chain(info.future_action_times.first().map(nanos)).min();
-    next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS)
+    let last = next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS);
+    // The future times leave out one that only jitter has moved into the future, but Temporal still takes it.
+    let has_jitter = description.schedule.as_ref().and_then(|it| it.spec.as_ref()?.jitter).is_some();
+    if has_jitter { last.min(now) } else { last }
 }
 
 /// Returns the times in a range at which a backfill starts a run, as far as the schedule's remaining actions go.

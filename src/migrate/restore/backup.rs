@@ -249,6 +249,8 @@ fn state_of(rows: &dyn StateStore, slot: Slot, entity: &EntityId, run: &Run) -> 
         versioning: head.versioning,
         reset_run_id: head.reset_run_id,
         cancel_request_id: head.cancel_request_id,
+        callbacks: run.callbacks.iter().map(|(_, row)| row).filter(|row| row.update_id.is_empty()).cloned().collect(),
+        start_time: head.reset_start_time,
     })
 }
 

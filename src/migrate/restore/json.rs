@@ -1,16 +1,19 @@
-//! Restores a run from the JSON that the Temporal CLI, the web UI, the SDKs and `bristlecone archive export` write.
+//! Restores a run from the JSON that Temporal's CLIs, its web UI, the SDKs and `bristlecone archive export` write.
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_base::proto_json;
 use bristlecone_engine::routing::into_batches;
+use bristlecone_machine::camel;
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
-use prost::Name;
-use prost_reflect::DynamicMessage;
+use prost::{Message, Name};
+use prost_reflect::{DynamicMessage, Kind};
+use serde_json::Value;
 
 use super::{Restorer, Stop, Upload};
+use crate::source::decode_whole;
 
 /// A history, and the ids that it implies.
 #[derive(Debug)]
@@ -29,9 +32,15 @@ impl JsonRun {
     /// The text is not a history, has an unknown field or event type, or does not begin with a run's start.
     pub fn parse(json: &[u8]) -> anyhow::Result<Self> {
         let descriptor = proto_json::pool().get_message_by_name(&History::full_name()).context("no descriptor")?;
-        let mut parser = serde_json::Deserializer::from_slice(json);
-        let parsed = DynamicMessage::deserialize(descriptor, &mut parser).and_then(|it| parser.end().map(|()| it));
-        let events = parsed.context("it is not a history in JSON")?.transcode_to::<History>()?.events;
+        let mut value: Value = serde_json::from_slice(json).context("it is not JSON")?;
+        lengthen_enums(&mut value, &Kind::Message(descriptor.clone()));
+        let hint = "it is not a history with encoded payloads, as `temporal workflow show --output json` writes it";
+        let encoded = DynamicMessage::deserialize(descriptor, value).context(hint)?.encode_to_vec();
+        let (History { mut events }, _) = decode_whole(encoded.into()).map_err(anyhow::Error::msg)?;
+        // The web UI may show the newest event first.
+        if events.last().is_some_and(|last| last.event_id == 1) {
+            events.reverse();
+        }
         let first = events.first().and_then(|event| event.attributes.as_ref());
         let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = first else {
             bail!("it does not begin with the start of a run");
@@ -76,5 +85,28 @@ impl Restorer<'_> {
             Ok(upload.state_of_history())
         };
         self.restore_runs([(workflow_id, run_id, events)], read).await
+    }
+}
+
+/// Replaces the short enum values of `tctl` and older tools, such as `TimerFired`, with their standard names.
+fn lengthen_enums(value: &mut Value, kind: &Kind) {
+    match (value, kind) {
+        (Value::Array(items), _) => items.iter_mut().for_each(|item| lengthen_enums(item, kind)),
+        (Value::Object(fields), Kind::Message(message)) => {
+            for (name, value) in fields {
+                if let Some(field) = message.get_field_by_json_name(name) {
+                    lengthen_enums(value, &field.kind());
+                }
+            }
+        }
+        (Value::String(short), Kind::Enum(names)) => {
+            let zero = names.default_value();
+            let prefix = zero.name().trim_end_matches("UNSPECIFIED");
+            let is_it = |name: &str| name.strip_prefix(prefix).is_some_and(|rest| camel(rest) == *short);
+            if let Some(found) = names.values().find(|it| is_it(it.name())) {
+                found.name().clone_into(short);
+            }
+        }
+        _ => {}
     }
 }

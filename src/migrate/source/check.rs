@@ -1,5 +1,6 @@
 //! Finds what cannot move in a namespace as a whole, without reading its runs.
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::SourceFinding;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Variant;
 use bristlecone_proto::temporal::api::operatorservice::v1::{ListNexusEndpointsRequest, ListNexusEndpointsResponse};
@@ -12,11 +13,11 @@ use bytes::Bytes;
 
 use super::{Result, Source, TASK_QUEUES_MAX, blocker, is_closed, unless_unimplemented, warning};
 
-/// The open runs that listings hide, apart from those behind schedules and deployments.
-const HIDDEN_RUNS: &str = "CloseTime IS NULL AND TemporalNamespaceDivision IS NOT NULL AND \
+/// The runs that listings hide, apart from those behind schedules and deployments.
+const HIDDEN_RUNS: &str = "TemporalNamespaceDivision IS NOT NULL AND \
                            TemporalNamespaceDivision NOT IN ('TemporalScheduler', 'TemporalWorkerDeployment')";
-/// The most hidden runs that are named.
-const HIDDEN_RUNS_MAX: usize = 20;
+/// The most runs of one kind that are named.
+const NAMED_RUNS_MAX: usize = 20;
 
 impl Source {
     /// Returns what prevents a cutover or changes with it, apart from single runs and schedules. It takes a few calls.
@@ -38,13 +39,21 @@ impl Source {
             findings.push(warning(
                 "many-task-queues",
                 "task queues",
-                format_args!("the rate limits and weights of only {TASK_QUEUES_MAX} queues are copied"),
-                "set those of the others again after the cutover",
+                format_args!(
+                    "there are more than {TASK_QUEUES_MAX}, and the rate limits and weights of the others are not read"
+                ),
+                "set those again through this cluster's address",
             ));
         }
         findings.extend(self.check_standalone("CountActivityExecutions", "standalone activities").await?);
         findings.extend(self.check_standalone("CountNexusOperationExecutions", "standalone Nexus operations").await?);
-        findings.extend(self.check_hidden_runs().await?);
+        findings.extend(self.check_runs(format!("CloseTime IS NULL AND {HIDDEN_RUNS}"), hidden_run).await?);
+        // Millions of closed standalone activities may match too, so one page must do.
+        let closed = self.list(format!("CloseTime IS NOT NULL AND {HIDDEN_RUNS}"), Bytes::new()).await?;
+        findings.extend(closed.items.into_iter().filter_map(hidden_run).take(NAMED_RUNS_MAX));
+        let reserved = [EntityKind::Activity, EntityKind::Schedule, EntityKind::NexusOperation];
+        let reserved = reserved.map(|kind| format!("WorkflowId STARTS_WITH '{}'", kind.encode("")));
+        findings.extend(self.check_runs(reserved.join(" OR "), reserved_id).await?);
         findings.extend(self.check_endpoints().await?);
         Ok(findings)
     }
@@ -66,13 +75,17 @@ impl Source {
         Ok(None)
     }
 
-    async fn check_hidden_runs(&self) -> Result<Vec<SourceFinding>> {
+    async fn check_runs(
+        &self,
+        query: String,
+        finding: fn(WorkflowExecutionInfo) -> Option<SourceFinding>,
+    ) -> Result<Vec<SourceFinding>> {
         let (mut findings, mut token) = (Vec::new(), Bytes::new());
         loop {
-            let page = self.list(HIDDEN_RUNS.to_owned(), token).await?;
-            findings.extend(page.items.into_iter().filter_map(hidden_run));
-            if page.next.is_empty() || findings.len() >= HIDDEN_RUNS_MAX {
-                findings.truncate(HIDDEN_RUNS_MAX);
+            let page = self.list(query.clone(), token).await?;
+            findings.extend(page.items.into_iter().filter_map(finding));
+            if page.next.is_empty() || findings.len() >= NAMED_RUNS_MAX {
+                findings.truncate(NAMED_RUNS_MAX);
                 return Ok(findings);
             }
             token = page.next;
@@ -113,6 +126,12 @@ fn hidden_run(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
     match division.as_str() {
         // These are not workflows, but the newer schedules and the standalone kinds.
         number if number.parse::<u32>().is_ok() => None,
+        _ if info.close_time.is_some() => Some(warning(
+            "closed-hidden-workflow",
+            format!("workflow {id}"),
+            format_args!("it stays behind, because its {NAMESPACE_DIVISION} is {division}"),
+            "read its result before the cutover",
+        )),
         "TemporalBatcher" | "TemporalAdminBatcher" => {
             Some(blocker("batch-job", format!("batch job {id}"), "it is running", "let it finish, or stop it"))
         }
@@ -123,4 +142,9 @@ fn hidden_run(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
             "let it close before the cutover",
         )),
     }
+}
+
+fn reserved_id(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
+    let id = info.execution.map(|it| it.workflow_id).filter(|id| EntityKind::of(id) != EntityKind::Workflow)?;
+    Some(blocker("reserved-id", format!("workflow {id}"), "its id has a prefix that is reserved here", "delete it"))
 }

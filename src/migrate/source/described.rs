@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, DescribeWorkflowExecutionResponse,
 };
 
-use super::run::Ties;
+use super::run::{Ties, schedule_id};
 use super::{Relative, Result, Run, Source, if_set, unless_missing};
 
 impl Source {
@@ -45,6 +45,7 @@ fn convert(namespace_id: &str, mut described: DescribeWorkflowExecutionResponse)
         request_ids: extended.request_id_infos.into_iter().map(request_id).collect(),
         versioning: info.versioning_info,
         reset_run_id: extended.reset_run_id,
+        start_time: info.start_time,
         ..RunState::default()
     };
     let execution = info.execution.unwrap_or_default();
@@ -66,6 +67,7 @@ fn convert(namespace_id: &str, mut described: DescribeWorkflowExecutionResponse)
         has_workflow_task,
         task_queue: info.task_queue,
         close_time: if_set(info.close_time),
+        schedule_id: schedule_id(&info.search_attributes.unwrap_or_default().indexed_fields),
         state,
         ties,
     };

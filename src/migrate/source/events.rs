@@ -7,11 +7,13 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bytes::Bytes;
 use prost::Name;
+use tonic::Code;
 
 use super::{Error, Result, Run, refused};
 
 /// The beginnings of the identities with which Temporal itself acts on workflows.
-const SERVER_IDENTITIES: [&str; 4] = ["history-service", "history-resetter", "worker-service", "temporal-scheduler-"];
+const SERVER_IDENTITIES: [&str; 5] =
+    ["history-service", "history-resetter", "worker-service", "temporal-scheduler-", "temporal-sys-"];
 /// A field that old releases wrote, and that Temporal has since removed without a replacement.
 const RETIRED_FIELD: (&str, u32) = ("ActivityTaskScheduledEventAttributes", 3);
 
@@ -107,15 +109,23 @@ pub fn client_identity(event: &HistoryEvent) -> Option<&str> {
     Some(identity.as_str()).filter(|identity| !SERVER_IDENTITIES.iter().any(|own| identity.starts_with(own)))
 }
 
-/// Decodes a message that holds events of `run`, and refuses it if that would drop a field.
-pub(super) fn decode<M: Name + Default>(run: &Run, encoded: Bytes) -> Result<M> {
+/// Decodes a message without changing it, and returns it with the first field that our descriptors lack.
+///
+/// # Errors
+/// Why it is malformed, has text that is not UTF-8, or is nested too deeply to be stored.
+pub(crate) fn decode_whole<M: Name + Default>(encoded: Bytes) -> std::result::Result<(M, Option<String>), String> {
     let mut unknown = FirstUnknown::default();
-    let checked = shape::check_screened(M::PACKAGE, M::NAME, encoded, &mut unknown)
-        .map_err(|rejection| bad_history(run, &rejection.message))?;
-    if let Some((message, number)) = unknown.0 {
-        return Err(unknown_content(run, &format!("field {number} of {message}")));
+    let checked = shape::check_screened(M::PACKAGE, M::NAME, encoded, &mut unknown).map_err(|it| it.message)?;
+    let decoded = M::decode(checked.bytes).map_err(|error| error.to_string())?;
+    Ok((decoded, unknown.0.map(|(message, number)| format!("field {number} of {message}"))))
+}
+
+/// Decodes a part of `run`, and refuses it if that would lose anything.
+pub(super) fn decode<M: Name + Default>(run: &Run, encoded: Bytes) -> Result<M> {
+    match decode_whole(encoded).map_err(|reason| bad_history(run, &reason))? {
+        (decoded, None) => Ok(decoded),
+        (_, Some(field)) => Err(unknown_content(run, &field)),
     }
-    M::decode(checked.bytes).map_err(|error| bad_history(run, &error.to_string()))
 }
 
 pub(super) fn decode_event(run: &Run, encoded: Bytes) -> Result<HistoryEvent> {
@@ -132,7 +142,18 @@ pub(super) fn check_type(run: &Run, event: &HistoryEvent) -> Result<()> {
 }
 
 pub(super) fn bad_history(run: &Run, reason: &str) -> Error {
-    refused("bad-history", run.subject(), format_args!("its history cannot be read: {reason}"), "delete the run")
+    let remedy = "reset the run to before that, or let it close; then delete it";
+    refused("bad-history", run.subject(), format_args!("it cannot be read: {reason}"), remedy)
+}
+
+/// Names the run if a call has failed because we or Temporal cannot decode it, which no retry will change.
+pub(super) fn name_damaged(run: &Run, error: Error) -> Error {
+    match error {
+        Error::Call(status) if status.code() == Code::DataLoss || status.message().contains("invalid UTF-8") => {
+            bad_history(run, status.message())
+        }
+        error => error,
+    }
 }
 
 fn unknown_content(run: &Run, what: &str) -> Error {
@@ -158,5 +179,9 @@ impl Screen for FirstUnknown {
             self.0 = self.0.or(found);
         }
         true
+    }
+
+    fn cuts_causes(&self) -> bool {
+        false
     }
 }

@@ -124,7 +124,7 @@ impl History {
             let page = if self.source.has_admin { self.read_raw(token).await } else { self.read_public(token).await };
             match page {
                 Err(Error::Call(status)) if is_too_large(&status) && self.page_size > 1 => self.page_size /= 2,
-                page => return page,
+                page => return page.map_err(|error| events::name_damaged(&self.run, error)),
             }
         }
     }
@@ -241,6 +241,12 @@ pub(super) fn rename(settings: &Settings, attributes: &mut SearchAttributes) -> 
                 unnamed.push(name.clone());
                 if is_renamed {
                     continue;
+                }
+                // A field of an SQL store is named after its type, as in `Keyword08`.
+                let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
+                let mut types = (0..).map_while(|number| IndexedValueType::try_from(number).ok()).map(type_name);
+                if let Some(kind) = types.find(|kind| kind == prefix) {
+                    value.metadata.entry("type".to_owned()).or_insert(kind);
                 }
             }
         }

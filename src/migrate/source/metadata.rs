@@ -34,29 +34,54 @@ pub struct Deployment {
     pub versions: BTreeMap<String, WorkerDeploymentVersionInfo>,
 }
 
+/// Which deployments and task queue configurations to read.
+#[derive(Debug, Clone, Copy)]
+pub enum Metadata<'a> {
+    /// The listed deployments, the queues that they and the runs read so far have named, and all that we have.
+    All,
+    /// One deployment, or all if the name is empty.
+    Deployment(&'a str),
+    /// The task queues of one name.
+    Queue(&'a str),
+}
+
 impl Source {
     /// Returns the changes that make our deployments and task queue configurations equal to Temporal's, in the order
-    /// in which they must be made. The queues are those that deployments and the runs read so far have named.
+    /// in which they must be made.
     ///
     /// # Errors
     /// A call failed.
-    pub async fn metadata_changes(&self, view: &MetaView) -> Result<Vec<meta_call::Kind>> {
-        let id = self.namespace_id();
-        let ours = || view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter);
+    pub async fn metadata_changes(&self, view: &MetaView, part: Metadata<'_>) -> Result<Vec<meta_call::Kind>> {
+        let (id, mut changes) = (self.namespace_id(), Vec::new());
         // The listing lags, so one that it lacks may still exist.
-        let known: BTreeSet<String> = ours().map(|entry| entry.record.name.clone()).collect();
-        let theirs = self.read_deployments_and(known).await?;
-        let mut changes = Vec::new();
-        for entry in ours().filter(|entry| theirs.iter().all(|it| it.record.name != entry.record.name)) {
-            changes.extend(deployment_changes(id, &entry.record.name, Some(entry), None));
+        let ours = view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter);
+        let mut names: BTreeSet<String> = ours.map(|entry| entry.record.name.clone()).collect();
+        let theirs = match part {
+            Metadata::All | Metadata::Deployment("") => self.read_deployments_and(names.clone()).await?,
+            Metadata::Deployment(name) => {
+                names.retain(|known| known == name);
+                Vec::from_iter(unless_invalid(self.read_deployment(name.to_owned()).await)?)
+            }
+            Metadata::Queue(_) => {
+                names.clear();
+                Vec::new()
+            }
+        };
+        names.extend(theirs.iter().map(|it| it.record.name.clone()));
+        for name in &names {
+            let deployment = theirs.iter().find(|it| it.record.name == *name);
+            changes.extend(deployment_changes(id, name, view.deployment(id, name), deployment));
         }
-        for deployment in &theirs {
-            let name = &deployment.record.name;
-            changes.extend(deployment_changes(id, name, view.deployment(id, name), Some(deployment)));
-        }
-        let configured: BTreeSet<String> =
-            view.queue_configs().keys().filter(|key| key.0 == id).map(|key| key.2.clone()).collect();
-        for (queue, config) in self.read_queue_configs_and(configured).await? {
+        let configs = match part {
+            Metadata::All => {
+                let configured = view.queue_configs().keys().filter(|key| key.0 == id).map(|key| key.2.clone());
+                let configured: BTreeSet<String> = configured.collect();
+                self.read_queue_configs_and(configured).await?
+            }
+            Metadata::Deployment(_) => Vec::new(),
+            Metadata::Queue(name) => unless_invalid(self.read_queue_configs(BTreeSet::from([name.to_owned()])).await)?,
+        };
+        for (queue, config) in configs {
             let known = view.queue_config(&queue).map(|known| TaskQueueConfig::clone(known)).unwrap_or_default();
             changes.extend(queue_change(queue, &known, config));
         }
@@ -149,6 +174,10 @@ impl Source {
 
     async fn read_queue_configs_and(&self, mut names: BTreeSet<String>) -> Result<Vec<(QueueKey, TaskQueueConfig)>> {
         names.extend(self.task_queues.lock().iter().take(TASK_QUEUES_MAX).cloned());
+        self.read_queue_configs(names).await
+    }
+
+    async fn read_queue_configs(&self, names: BTreeSet<String>) -> Result<Vec<(QueueKey, TaskQueueConfig)>> {
         let mut reads = Vec::new();
         for name in names {
             for kind in [TaskQueueType::Workflow, TaskQueueType::Activity, TaskQueueType::Nexus] {
@@ -173,6 +202,14 @@ impl Source {
     }
 }
 
+/// A client may name anything, but nothing has a name that Temporal rejects.
+fn unless_invalid<T: Default>(outcome: Result<T>) -> Result<T> {
+    match outcome {
+        Err(super::Error::Call(status)) if status.code() == tonic::Code::InvalidArgument => Ok(T::default()),
+        outcome => outcome,
+    }
+}
+
 #[expect(deprecated, reason = "our rows do not keep the deprecated names")]
 fn deployment_record(info: WorkerDeploymentInfo) -> record::Deployment {
     let mut routing = info.routing_config.unwrap_or_default();
@@ -192,7 +229,7 @@ fn deployment_record(info: WorkerDeploymentInfo) -> record::Deployment {
 }
 
 /// A deployment is written before its versions, and deleted after them.
-fn deployment_changes(
+pub(crate) fn deployment_changes(
     namespace_id: &str,
     name: &str,
     ours: Option<&DeploymentEntry>,
@@ -230,7 +267,11 @@ fn deployment_changes(
     changes
 }
 
-fn queue_change(queue: QueueKey, ours: &TaskQueueConfig, theirs: TaskQueueConfig) -> Option<meta_call::Kind> {
+pub(crate) fn queue_change(
+    queue: QueueKey,
+    ours: &TaskQueueConfig,
+    theirs: TaskQueueConfig,
+) -> Option<meta_call::Kind> {
     let limit = |config: Option<&RateLimitConfig>| -> Option<RateLimit> { config?.rate_limit };
     let update = |ours: Option<&RateLimitConfig>, theirs: Option<RateLimitConfig>| {
         let rate_limit = limit(theirs.as_ref());

@@ -1,17 +1,24 @@
 //! Reads the state of a run, and decides whether it can move.
 
+use std::collections::BTreeMap;
+
 use bristlecone_proto::entity::RunState;
-use bristlecone_proto::temporal::api::common::v1::{WorkerVersionStamp, WorkflowExecution, callback};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::common::v1::{Payload, WorkerVersionStamp, WorkflowExecution, callback};
 use bristlecone_proto::temporal::api::enums::v1::{CallbackState, ParentClosePolicy, WorkflowExecutionStatus};
+use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionResponse;
+use prost::Message;
 use prost_types::Timestamp;
 
-use super::{Error, Relative, Result, Source, refused, relatives};
+use super::{Error, Relative, Result, Source, events, refused, relatives};
 
 /// The callback through which Temporal completes a Nexus operation of its own.
 const SYSTEM_CALLBACK: &str = "temporal://system";
 /// The callback through which a schedule learns that its workflow has closed.
 const SCHEDULER_CALLBACK: &str = "temporal://internal";
+/// After this many attempts, a cutover no longer waits for a callback's delivery, but names it.
+const CALLBACK_ATTEMPTS_MAX: i32 = 3;
 const LET_IT_CLOSE: &str = "let the run close before the cutover";
 
 /// The state of a run at one time.
@@ -35,6 +42,8 @@ pub struct Run {
     pub task_queue: String,
     /// When it closed.
     pub close_time: Option<Timestamp>,
+    /// The id of the schedule that started it.
+    pub schedule_id: Option<String>,
     /// What the importer needs besides the history.
     pub state: RunState,
     pub(super) ties: Ties,
@@ -59,17 +68,18 @@ pub(super) struct Ties {
     pub has_due_callback: bool,
     /// It changed between the two calls that read it.
     pub is_torn: bool,
-    /// Why it cannot move while it is open.
+    /// Why it cannot move. Only a failing callback matters once it has closed.
     pub obstacle: Option<Obstacle>,
 }
 
-/// Something in an open run that only Temporal can continue.
+/// Something in a run that only Temporal can continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Obstacle {
     BuildId(String),
     OtherNamespace { relation: &'static str, workflow_id: String },
     NexusOperation(String),
     NexusCaller,
+    FailingCallback(String),
     Unknown(String),
 }
 
@@ -93,15 +103,16 @@ impl Source {
             }),
         };
         let Some(run) = run else { return Ok(None) };
-        if !run.is_open() {
-            return Ok(Some(run));
-        }
-        if let Some(obstacle) = &run.ties.obstacle {
+        let applies = |obstacle: &&Obstacle| run.is_open() || matches!(obstacle, Obstacle::FailingCallback(_));
+        if let Some(obstacle) = run.ties.obstacle.as_ref().filter(applies) {
             return Err(obstacle.refusal(&run));
         }
         self.note_task_queue(&run.task_queue);
         for activity in &run.state.activities {
             self.note_task_queue(&activity.task_queue);
+            if let Some(failure) = &activity.last_failure {
+                events::decode::<Failure>(&run, failure.encode_to_vec().into())?;
+            }
         }
         Ok(Some(run))
     }
@@ -109,7 +120,11 @@ impl Source {
     /// Reads a run, whether or not it can move.
     pub(super) async fn look_up(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
         let execution = WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() };
-        if self.has_admin { self.read_stored(execution).await } else { self.read_described(execution).await }
+        let run = if self.has_admin { self.read_stored(execution).await } else { self.read_described(execution).await };
+        run.map_err(|error| {
+            let named = Run { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned(), ..Run::default() };
+            events::name_damaged(&named, error)
+        })
     }
 }
 
@@ -133,7 +148,8 @@ impl Run {
 
     /// Returns how findings name the run.
     pub fn subject(&self) -> String {
-        format!("workflow {}, run {}", self.workflow_id, self.run_id)
+        let run = if self.run_id.is_empty() { "its current run".to_owned() } else { format!("run {}", self.run_id) };
+        format!("workflow {}, {run}", self.workflow_id)
     }
 
     pub(super) fn execution(&self) -> WorkflowExecution {
@@ -192,16 +208,31 @@ impl Run {
                 Some(callback::Variant::Nexus(nexus)) => nexus.url.as_str(),
                 _ => SYSTEM_CALLBACK,
             };
-            let is_finished = matches!(info.state(), CallbackState::Succeeded | CallbackState::Failed);
-            if is_finished || url == SCHEDULER_CALLBACK {
-                continue;
-            }
-            self.ties.has_due_callback |= info.state() != CallbackState::Standby;
-            if url == SYSTEM_CALLBACK {
-                self.ties.obstacle = Some(Obstacle::NexusCaller);
+            if matches!(info.state(), CallbackState::Succeeded | CallbackState::Failed) {
+                let call = record::CallState {
+                    attempt: info.attempt,
+                    last_failure: info.last_attempt_failure.clone(),
+                    last_complete_time: info.last_attempt_complete_time,
+                    due: None,
+                };
+                let (callback, state, call) = (info.callback.clone(), info.state, Some(call));
+                self.state.callbacks.push(record::Callback { callback, state, call, ..record::Callback::default() });
+            } else if url != SCHEDULER_CALLBACK {
+                self.ties.has_due_callback |= info.state() != CallbackState::Standby;
+                if info.attempt >= CALLBACK_ATTEMPTS_MAX {
+                    let reason = info.last_attempt_failure.clone().unwrap_or_default().message;
+                    self.ties.obstacle = Some(Obstacle::FailingCallback(reason));
+                } else if url == SYSTEM_CALLBACK {
+                    self.ties.obstacle.get_or_insert(Obstacle::NexusCaller);
+                }
             }
         }
     }
+}
+
+/// Returns the id of the schedule that a run's search attributes name.
+pub(super) fn schedule_id(attributes: &BTreeMap<String, Payload>) -> Option<String> {
+    serde_json::from_slice(&attributes.get("TemporalScheduledById")?.data).ok()
 }
 
 impl Obstacle {
@@ -226,6 +257,11 @@ impl Obstacle {
                 "nexus-caller",
                 "it handles a Nexus operation, whose caller only Temporal can reach".to_owned(),
                 LET_IT_CLOSE,
+            ),
+            Self::FailingCallback(reason) => (
+                "failing-callback",
+                format!("Temporal keeps failing to deliver one of its completion callbacks: {reason}"),
+                "repair the callback's receiver, or delete the run",
             ),
             Self::Unknown(name) => ("unknown-state", format!("its state has the unknown part {name}"), LET_IT_CLOSE),
         };

@@ -1,21 +1,38 @@
 //! Reads schedules from their descriptions, and works out the state that those leave out.
+//!
+//! A description only counts the buffered actions, and omits backfills. The workflow behind a schedule has both in
+//! its memory, and shows them when it continues as new, which it does on request.
 
-use bristlecone_machine::time::{nanos, timestamp};
+use bristlecone_machine::time::{NANOS_PER_MS, nanos};
 use bristlecone_proto::entity::ImportSchedule;
-use bristlecone_proto::record::{ScheduleBuffered, ScheduleResult};
+use bristlecone_proto::record::ScheduleResult;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
-use bristlecone_proto::temporal::api::enums::v1::{HistoryEventFilterType, ScheduleOverlapPolicy};
+use bristlecone_proto::temporal::api::enums::v1::{
+    HistoryEventFilterType, ScheduleOverlapPolicy, WorkflowExecutionStatus,
+};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_proto::temporal::api::schedule::v1::ScheduleInfo;
+use bristlecone_proto::temporal::api::schedule::v1::schedule_action::Action;
+use bristlecone_proto::temporal::api::schedule::v1::{ScheduleActionResult, ScheduleInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeScheduleRequest, DescribeScheduleResponse, GetWorkflowExecutionHistoryRequest,
-    GetWorkflowExecutionHistoryResponse, ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,
-    ListSchedulesRequest, ListSchedulesResponse,
+    GetWorkflowExecutionHistoryResponse, ListSchedulesRequest, ListSchedulesResponse, SignalWorkflowExecutionRequest,
 };
 use bytes::Bytes;
-use prost_types::Timestamp;
+use tonic::Status;
 
-use super::{PAGE_SIZE, Page, Result, Source, if_set, refused, unless_missing};
+use super::{PAGE_SIZE, Page, Result, Run, Source, is_closed, refused, unless_missing, wire};
+use crate::temporal::decode;
+
+/// The workflow behind a schedule has this type, and an id with this prefix.
+const SCHEDULER_TYPE: &str = "temporal-sys-scheduler-workflow";
+const SCHEDULER_PREFIX: &str = "temporal-sys-scheduler:";
+/// An action that starts further from its time than this may be part of a backfill.
+const ON_TIME_NANOS: i64 = 5_000 * NANOS_PER_MS;
+
+/// Returns whether Temporal may start actions of this schedule even while it is paused.
+pub fn has_manual_actions(schedule: &ImportSchedule) -> bool {
+    !schedule.backfills.is_empty() || schedule.buffered.iter().any(|action| action.manual)
+}
 
 impl Source {
     /// Returns a page of schedule ids. `token` is empty for the first.
@@ -40,88 +57,118 @@ impl Source {
     /// The call failed.
     pub async fn read_schedule(&self, id: &str) -> Result<Option<DescribeScheduleResponse>> {
         let request = DescribeScheduleRequest { namespace: self.name(), schedule_id: id.to_owned() };
-        unless_missing(self.client.workflow("DescribeSchedule", &request).await)
+        let described: Option<DescribeScheduleResponse> =
+            unless_missing(self.client.workflow("DescribeSchedule", &request).await)?;
+        let action = described.as_ref().and_then(|it| it.schedule.as_ref()?.action.as_ref()?.action.as_ref());
+        if let Some(Action::StartWorkflow(workflow)) = action {
+            self.note_task_queue(workflow.task_queue.as_ref().map_or("", |queue| &queue.name));
+        }
+        Ok(described)
     }
 
-    /// Completes a description with the schedule's buffered actions and its last result. Temporal must have handled
-    /// the times up to `processed`. It takes up to four calls.
+    /// Checks, without a write, that the buffered actions of a schedule could be read.
     ///
     /// # Errors
-    /// A call failed, or the buffered actions do not follow from the spec.
-    pub async fn import_schedule(
-        &self,
-        id: &str,
-        description: DescribeScheduleResponse,
-        processed: Timestamp,
-    ) -> Result<ImportSchedule> {
-        let info = description.info.clone().unwrap_or_default();
-        let policies = description.schedule.as_ref().and_then(|schedule| schedule.policies.as_ref());
-        let policy = policies.map(|policies| policies.overlap_policy).unwrap_or_default();
-        let policy = ScheduleOverlapPolicy::try_from(policy).unwrap_or_default();
-        let buffered = self.buffered_actions(id, &info, policy, processed).await?;
-        let last_buffered = buffered.last().and_then(|action| action.actual_time);
-        let processed = last_buffered.filter(|time| nanos(time) > nanos(&processed)).unwrap_or(processed);
-        let last_run = info.recent_actions.last().and_then(|action| action.start_workflow_result.clone());
-        // Temporal does not follow workflows that may overlap.
-        let result = match last_run.filter(|_| policy != ScheduleOverlapPolicy::AllowAll) {
-            Some(execution) => {
-                let is_running = info.running_workflows.contains(&execution);
-                self.last_result(execution, is_running).await?
-            }
-            None => None,
-        };
-        let description = Some(description);
-        Ok(ImportSchedule { description, processed: Some(processed), buffered, result, backfills: Vec::new() })
-    }
-
-    /// A description only counts the buffered actions. Those of the spec are the next times after the last action, and
-    /// lie before the first future time.
-    async fn buffered_actions(
-        &self,
-        id: &str,
-        info: &ScheduleInfo,
-        policy: ScheduleOverlapPolicy,
-        processed: Timestamp,
-    ) -> Result<Vec<ScheduleBuffered>> {
-        let count = usize::try_from(info.buffer_size).unwrap_or_default();
-        if count == 0 {
-            return Ok(Vec::new());
+    /// A call failed, or they could not.
+    pub async fn check_schedule(&self, id: &str, description: &DescribeScheduleResponse) -> Result<()> {
+        match description.info.as_ref().filter(|info| info.buffer_size > 0) {
+            Some(info) => self.scheduler(id, info).await.map(drop),
+            None => Ok(()),
         }
-        let last = info.recent_actions.last();
-        // Under the other policies, the times at which the last action itself waited were skipped.
-        let keeps_all = policy == ScheduleOverlapPolicy::BufferAll;
-        let after = last.and_then(|action| if keeps_all { action.schedule_time } else { action.actual_time });
-        let end = info.future_action_times.first().map_or(nanos(&processed), |time| nanos(time) - 1);
-        let request = ListScheduleMatchingTimesRequest {
-            namespace: self.name(),
-            schedule_id: id.to_owned(),
-            start_time: if_set(after).or(info.create_time),
-            end_time: Some(timestamp(end)),
-        };
-        let times: ListScheduleMatchingTimesResponse =
-            self.client.workflow("ListScheduleMatchingTimes", &request).await?;
-        let Some(times) = times.start_time.get(..count) else {
-            return Err(refused(
-                "buffered-actions",
-                format_args!("schedule {id}"),
-                format_args!(
-                    "it has {count} buffered actions, and Temporal does not show those of triggers and backfills"
-                ),
-                "let them start before the cutover",
-            ));
-        };
-        let action = |time: &Timestamp| ScheduleBuffered {
-            nominal_time: Some(*time),
-            actual_time: Some(*time),
-            overlap_policy: policy.into(),
-            manual: false,
-        };
-        Ok(times.iter().map(action).collect())
     }
 
-    /// Returns what the latest workflow was given, updated with its own outcome.
-    async fn last_result(&self, first: WorkflowExecution, is_running: bool) -> Result<Option<ScheduleResult>> {
-        let last = if is_running { None } else { self.look_up(&first.workflow_id, "").await? };
+    /// Adds the last result, the buffered actions and the backfills to a described schedule. The workflow behind it may
+    /// have to continue as new for that, so this is only for a cutover.
+    ///
+    /// # Errors
+    /// A call failed, the schedule has changed since it was described, or it has actions that cannot move.
+    pub async fn complete_schedule(&self, id: &str, schedule: &mut ImportSchedule) -> Result<()> {
+        let DescribeScheduleResponse { schedule: definition, info, .. } =
+            schedule.description.clone().unwrap_or_default();
+        let (info, policies) = (info.unwrap_or_default(), definition.and_then(|it| it.policies).unwrap_or_default());
+        let overlaps = |policy| match policy {
+            ScheduleOverlapPolicy::Unspecified => policies.overlap_policy() == ScheduleOverlapPolicy::AllowAll,
+            policy => policy == ScheduleOverlapPolicy::AllowAll,
+        };
+        let state = self.read_scheduler(id, &info).await?;
+        if state.ongoing_backfills.first().is_some_and(|backfill| overlaps(backfill.overlap_policy())) {
+            let problem = "a backfill is starting its workflows, which pausing the schedule does not stop";
+            return Err(refused("running-backfill", format_args!("schedule {id}"), problem, "let it finish"));
+        }
+        (schedule.buffered, schedule.backfills) = (state.buffered_starts, state.ongoing_backfills);
+        // Temporal does not follow workflows that may overlap.
+        let last = info.recent_actions.last().filter(|_| !overlaps(ScheduleOverlapPolicy::Unspecified));
+        let Some((action, first)) = last.and_then(|it| Some((it, it.start_workflow_result.clone()?))) else {
+            return Ok(());
+        };
+        let is_running = info.running_workflows.contains(&first);
+        let closed = if is_running { None } else { self.look_up(&first.workflow_id, "").await? };
+        let closed = closed.filter(|run| !run.is_open() && run.ties.first_run_id == first.run_id);
+        let result = self.last_result(first, closed.as_ref()).await?;
+        // Temporal notices a failure late, and does not act on it while the cutover has paused the schedule.
+        let paused_since = nanos(&schedule.processed.unwrap_or_default()) - ON_TIME_NANOS;
+        let is_new = |run: &Run| {
+            action.start_workflow_status() == WorkflowExecutionStatus::Running
+                || run.close_time.is_some_and(|time| nanos(&time) >= paused_since)
+        };
+        let state = schedule.description.as_mut().and_then(|it| it.schedule.as_mut()?.state.as_mut());
+        if let Some(state) = state.filter(|state| policies.pause_on_failure && !state.paused)
+            && let Some(note) = closed.filter(is_new).and_then(|run| failure_note(&run, &result))
+        {
+            (state.paused, state.notes) = (true, note);
+        }
+        schedule.result = Some(result);
+        Ok(())
+    }
+
+    async fn read_scheduler(&self, id: &str, info: &ScheduleInfo) -> Result<wire::ScheduleState> {
+        let is_off_time = |action: &ScheduleActionResult| {
+            let [due, started] = [action.schedule_time, action.actual_time].map(|it| nanos(&it.unwrap_or_default()));
+            started.abs_diff(due) > ON_TIME_NANOS.unsigned_abs()
+        };
+        // An unfinished backfill has buffered, skipped or started some of its actions.
+        let may_have_work =
+            info.buffer_size > 0 || info.overlap_skipped > 0 || info.recent_actions.iter().any(is_off_time);
+        let scheduler = if may_have_work { self.scheduler(id, info).await? } else { None };
+        let Some(scheduler) = scheduler else { return Ok(wire::ScheduleState::default()) };
+        let signal = SignalWorkflowExecutionRequest {
+            namespace: self.name(),
+            workflow_execution: Some(scheduler.clone()),
+            signal_name: "force-continue-as-new".to_owned(),
+            ..SignalWorkflowExecutionRequest::default()
+        };
+        match self.client.workflow::<()>("SignalWorkflowExecution", &signal).await {
+            Err(status) if is_closed(&status) => return hidden(id, info).map(|()| wire::ScheduleState::default()),
+            outcome => unless_missing(outcome)?,
+        };
+        let input = match self.one_event(scheduler, HistoryEventFilterType::CloseEvent).await? {
+            Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(next)) => next.input,
+            _ => None,
+        };
+        let payload = input.and_then(|input| input.payloads.into_iter().next()).unwrap_or_default();
+        let args: wire::StartScheduleArgs = decode("SignalWorkflowExecution", payload.data)?;
+        let count = |state: &wire::ScheduleState| i64::try_from(state.buffered_starts.len()).unwrap_or(i64::MAX);
+        match args.info.zip(args.state) {
+            Some((now, state)) if (now.action_count, count(&state)) == (info.action_count, info.buffer_size) => {
+                Ok(state)
+            }
+            _ => Err(Status::aborted(format!("schedule {id} changed while it was read")).into()),
+        }
+    }
+
+    /// Returns the run behind a schedule. Temporal's newer kind of schedule has none.
+    async fn scheduler(&self, id: &str, info: &ScheduleInfo) -> Result<Option<WorkflowExecution>> {
+        let execution = WorkflowExecution { workflow_id: format!("{SCHEDULER_PREFIX}{id}"), run_id: String::new() };
+        let run = self.describe(execution).await?.and_then(|described| described.workflow_execution_info);
+        let run = run.filter(|run| run.close_time.is_none());
+        match run.filter(|run| run.r#type.as_ref().is_some_and(|kind| kind.name == SCHEDULER_TYPE)) {
+            Some(run) => Ok(run.execution),
+            None => hidden(id, info).map(|()| None),
+        }
+    }
+
+    /// Returns what the latest workflow was given, updated with the outcome of its last run if that has closed.
+    async fn last_result(&self, first: WorkflowExecution, closed: Option<&Run>) -> Result<ScheduleResult> {
         let mut result = ScheduleResult::default();
         if let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
             self.one_event(first, HistoryEventFilterType::AllEvent).await?
@@ -129,8 +176,7 @@ impl Source {
             result.last_completion_result = started.last_completion_result;
             result.continued_failure = started.continued_failure;
         }
-        // Asked for the close event of an open run, Temporal waits for it.
-        let outcome = match last.filter(|last| !last.is_open()) {
+        let outcome = match closed {
             Some(last) => self.one_event(last.execution(), HistoryEventFilterType::CloseEvent).await?,
             None => None,
         };
@@ -143,14 +189,16 @@ impl Source {
             }
             _ => {}
         }
-        Ok(Some(result).filter(|result| *result != ScheduleResult::default()))
+        Ok(result)
     }
 
+    /// Returns the first event of a run, or waits for its close event.
     async fn one_event(&self, run: WorkflowExecution, filter: HistoryEventFilterType) -> Result<Option<Attributes>> {
         let request = GetWorkflowExecutionHistoryRequest {
             namespace: self.name(),
             execution: Some(run),
             maximum_page_size: 1,
+            wait_new_event: filter == HistoryEventFilterType::CloseEvent,
             history_event_filter_type: filter.into(),
             skip_archival: true,
             ..GetWorkflowExecutionHistoryRequest::default()
@@ -159,5 +207,24 @@ impl Source {
             unless_missing(self.client.workflow("GetWorkflowExecutionHistory", &request).await)?;
         let events = page.and_then(|page| page.history).unwrap_or_default().events;
         Ok(events.into_iter().next().and_then(|event| event.attributes))
+    }
+}
+
+/// Refuses a schedule whose state Temporal does not show, if it has buffered actions.
+fn hidden(id: &str, info: &ScheduleInfo) -> Result<()> {
+    if info.buffer_size <= 0 {
+        return Ok(());
+    }
+    let problem = format!("it has {} buffered actions, and Temporal does not show them", info.buffer_size);
+    Err(refused("buffered-actions", format_args!("schedule {id}"), problem, "let them start before the cutover"))
+}
+
+/// Returns the notes of a schedule that pauses itself because of this run, or `None` if it would not.
+fn failure_note(run: &Run, result: &ScheduleResult) -> Option<String> {
+    let (id, failure) = (&run.workflow_id, result.continued_failure.as_ref().map_or("", |it| &it.message));
+    match run.status {
+        WorkflowExecutionStatus::Failed => Some(format!("paused due to workflow failure: {id}: {failure}")),
+        WorkflowExecutionStatus::TimedOut => Some(format!("paused due to workflow timeout: {id}")),
+        _ => None,
     }
 }

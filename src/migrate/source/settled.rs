@@ -4,13 +4,15 @@
 //! Temporal keeps such effects in queues that cannot be read, so they are inferred from the state at both ends. The
 //! importer finds those that an open run shows by itself: unanswered signals, cancellations and child starts.
 
-use bristlecone_machine::time::nanos;
+use bristlecone_machine::time::{NANOS_PER_MS, nanos};
 use bristlecone_proto::temporal::api::enums::v1::{ParentClosePolicy, WorkflowExecutionStatus};
 
 use super::{Relative, Result, Run, Source};
 
 /// The most resets of a parent that are followed.
 const RESETS_MAX: usize = 16;
+/// A run that starts this long after its parent closed has not overtaken the close policy, but has outlived it.
+const POLICY_NANOS_MAX: i64 = 60_000 * NANOS_PER_MS;
 
 impl Source {
     /// Returns why the run must be read again before a cutover, or `None` if its state is complete. Reads the parent
@@ -47,17 +49,23 @@ impl Source {
         Ok(None)
     }
 
-    /// Returns whether `parent`, or the run that it was reset to, still waits for `child`.
+    /// Returns whether Temporal has yet to report the close of `child` to `parent`, or to the run that it was reset to.
     async fn awaits(&self, parent: &Relative, child: &Run) -> Result<bool> {
-        let mut run_id = parent.run_id.clone();
+        let closed = |run: &Run| nanos(&run.close_time.unwrap_or_default());
+        let (mut run_id, mut was_closed) = (parent.run_id.clone(), false);
         for _ in 0..RESETS_MAX {
             let Some(found) = self.look_up(&parent.workflow_id, &run_id).await? else { break };
-            if found.is_open() {
-                let mut pending = found.ties.children.iter().map(|(pending, _)| pending);
-                return Ok(
-                    pending.any(|it| it.workflow_id == child.workflow_id && it.run_id == child.ties.first_run_id)
-                );
+            let mut pending = found.ties.children.iter().map(|(pending, _)| pending);
+            let is_pending =
+                pending.any(|it| it.workflow_id == child.workflow_id && it.run_id == child.ties.first_run_id);
+            // A report that an earlier run took, or that found no open run, is not repeated after a reset.
+            if !is_pending || (was_closed && closed(child) < nanos(&found.ties.start_time)) {
+                break;
             }
+            if found.is_open() {
+                return Ok(true);
+            }
+            was_closed = closed(&found) <= closed(child);
             run_id = found.state.reset_run_id;
             if run_id.is_empty() {
                 break;
@@ -72,14 +80,17 @@ impl Source {
             return Ok(false);
         }
         let current = self.look_up(&child.workflow_id, "").await?;
-        let Some(current) = current.filter(|it| it.is_open() && it.ties.first_run_id == child.run_id) else {
+        // Temporal applies no policy to a child that its parent has inherited through a reset.
+        let is_own = |run: &Run| run.ties.parent.as_ref().is_some_and(|it| it.run_id == parent.run_id);
+        let Some(current) = current.filter(|it| it.is_open() && it.ties.first_run_id == child.run_id && is_own(it))
+        else {
             return Ok(false);
         };
         // A child can outlive the policy: through a reset, or by continuing as new after it was asked to cancel.
-        let is_later = nanos(&current.ties.start_time) > nanos(&parent.close_time.unwrap_or_default());
+        let later = nanos(&current.ties.start_time) - nanos(&parent.close_time.unwrap_or_default());
         Ok(match policy {
-            ParentClosePolicy::RequestCancel => !current.ties.is_cancel_requested && !is_later,
-            _ => !(is_later && current.ties.is_reset),
+            ParentClosePolicy::RequestCancel => !current.ties.is_cancel_requested && later <= 0,
+            _ => later <= if current.ties.is_reset { 0 } else { POLICY_NANOS_MAX },
         })
     }
 }

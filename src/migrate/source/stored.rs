@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowExecutionSt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
 
-use super::run::{Obstacle, Ties};
+use super::run::{Obstacle, Ties, schedule_id};
 use super::wire::{self, ActivityInfo, ExecutionInfo, MutableState};
 use super::{Relative, Result, Run, Source, events, if_set, refused, unless_missing};
 
@@ -73,6 +73,7 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
         versioning: info.versioning_info,
         reset_run_id: info.reset_run_id,
         cancel_request_id: info.cancel_request_id,
+        start_time: execution.start_time,
         ..RunState::default()
     };
     // Temporal keeps them in a set, so their order differs from read to read.
@@ -101,6 +102,7 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
         has_workflow_task: info.workflow_task_started_event_id != 0,
         task_queue: info.task_queue,
         close_time: if_set(info.close_time),
+        schedule_id: schedule_id(&info.search_attributes),
         state,
         ties,
     };

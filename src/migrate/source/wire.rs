@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_proto::record::ScheduleBuffered;
 use bristlecone_proto::temporal::api::common::v1::{
-    DataBlob, Payloads, Priority, WorkerVersionStamp, WorkflowExecution,
+    DataBlob, Payload, Payloads, Priority, WorkerVersionStamp, WorkflowExecution,
 };
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
+use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, ScheduleInfo};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
 use bytes::Bytes;
 use prost::Message;
@@ -129,6 +131,8 @@ pub struct ExecutionInfo {
     pub workflow_task_request_id: String,
     #[prost(string, tag = "32")]
     pub cancel_request_id: String,
+    #[prost(btree_map = "string, message", tag = "52")]
+    pub search_attributes: BTreeMap<String, Payload>,
     #[prost(string, tag = "55")]
     pub first_execution_run_id: String,
     #[prost(message, optional, tag = "56")]
@@ -291,4 +295,22 @@ pub struct ChildExecutionInfo {
     pub parent_close_policy: i32,
     #[prost(string, tag = "14")]
     pub namespace_id: String,
+}
+
+/// The input of the workflow behind a schedule.
+#[derive(Clone, PartialEq, Message)]
+pub struct StartScheduleArgs {
+    #[prost(message, optional, tag = "2")]
+    pub info: Option<ScheduleInfo>,
+    #[prost(message, optional, tag = "4")]
+    pub state: Option<ScheduleState>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ScheduleState {
+    /// Our record has the same numbers.
+    #[prost(message, repeated, tag = "4")]
+    pub buffered_starts: Vec<ScheduleBuffered>,
+    #[prost(message, repeated, tag = "10")]
+    pub ongoing_backfills: Vec<BackfillRequest>,
 }

@@ -4,13 +4,14 @@
 use bristlecone_engine::metadata::migration::copy_settings;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::timestamp;
+use bristlecone_proto::admin::restore_namespace_request::Change;
 use bristlecone_proto::admin::{
     RestoreEntityRequest, RestoreEntityResponse, RestoreNamespaceRequest, RestoreNamespaceResponse,
 };
 use bristlecone_proto::entity::{EntityId, Import, import};
 use bristlecone_proto::migration::Phase;
-use bristlecone_proto::node::Done;
 use bristlecone_proto::node::migration_change::Kind;
+use bristlecone_proto::node::{Done, deployment_change, meta_call};
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
 use bristlecone_proto::{EntityKind, Feature};
@@ -41,7 +42,14 @@ pub(crate) async fn restore_namespace(
         (Some(entry), _) => entry.record.clone(),
         (None, Some(settings)) if !request.finish => {
             check_name("namespace", &name)?;
-            let is_free = uuid::Uuid::try_parse(&settings.id).is_ok() && view.namespace_by_id(&settings.id).is_none();
+            let holder = view.namespace_by_id(&settings.id);
+            // Its id is worth the wait: API keys and archives refer to it, and its runs still use their ids.
+            if holder.is_some_and(|entry| entry.is_deleted()) {
+                let message = "the deleted namespace has not been removed yet; try `bristlecone cluster undelete`, \
+                               or run this again later";
+                return Err(reply::plain(code::UNAVAILABLE, message));
+            }
+            let is_free = uuid::Uuid::try_parse(&settings.id).is_ok() && holder.is_none();
             let created = timestamp(admin.clock.wall());
             let id = if is_free { settings.id.clone() } else { derived_id(&format!("{name} {created}")) };
             let mut new = Namespace { id, name, created: Some(created), ..Namespace::default() };
@@ -61,9 +69,31 @@ pub(crate) async fn restore_namespace(
         (None, _) => return Err(reply::namespace_not_found(&name)),
     };
     require_accepts_restores(&namespace)?;
-    Ok(RestoreNamespaceResponse {
-        is_held: namespace.migration_phase() == Phase::Restoring,
-        namespace_id: namespace.id,
+    let is_held = namespace.migration_phase() == Phase::Restoring;
+    if let Some(change) = request.change {
+        if !is_held {
+            return Err(reply::failed_precondition("the settings of a namespace that is in use are never replaced"));
+        }
+        admin.meta.call(in_namespace(change, namespace.id.clone())?, deadline).await?;
+    }
+    Ok(RestoreNamespaceResponse { is_held, namespace_id: namespace.id })
+}
+
+fn in_namespace(change: Change, namespace_id: String) -> Result<meta_call::Kind> {
+    Ok(match change {
+        Change::Deployment(mut change) if matches!(change.kind, Some(deployment_change::Kind::Import(_))) => {
+            change.namespace_id = namespace_id;
+            meta_call::Kind::Deployment(change)
+        }
+        Change::Deployment(_) => return Err(reply::invalid_argument("a deployment can only be imported")),
+        Change::QueueConfig(mut update) => {
+            update.queue.get_or_insert_default().namespace_id = namespace_id;
+            meta_call::Kind::UpdateQueueConfig(update)
+        }
+        Change::Limit(mut change) => {
+            change.queue.get_or_insert_default().namespace_id = namespace_id;
+            meta_call::Kind::ChangeConcurrencyLimit(change)
+        }
     })
 }
 

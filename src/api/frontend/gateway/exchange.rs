@@ -18,7 +18,7 @@ use std::time::Duration;
 use bristlecone_base::memory;
 use bristlecone_engine::metadata::{ForwardedCall, NamespaceEntry};
 use bristlecone_machine::reply::{self, code, plain};
-use bristlecone_migrate::job::Writer;
+use bristlecone_migrate::job::{DELETION_MARK, Writer};
 use bristlecone_migrate::temporal;
 use bristlecone_proto::entity::{AddMark, Rejection};
 use bristlecone_proto::google::rpc;
@@ -30,7 +30,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -49,9 +49,6 @@ const POLL_TIME_MIN: Duration = Duration::from_millis(500);
 const CONFIRM_TIME_MIN: Duration = Duration::from_secs(10);
 /// The pause before a refused mark is tried again. The shard's metadata may be behind this node's, or ahead of it.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
-/// How long a deletion waits to take effect in Temporal, and how often it checks.
-const DELETION_WAIT_MAX: Duration = Duration::from_secs(3);
-const DELETION_PAUSE: Duration = Duration::from_millis(100);
 
 /// The result of an exchange.
 pub enum Answer {
@@ -126,9 +123,6 @@ impl Passage {
                 outcome => outcome.map_or(Answer::Again, Answer::Final),
             });
         }
-        if self.rpc.name == "DeleteWorkflowExecution" && matches!(outcome, Some(Ok(_))) {
-            self.await_deletion(temporal::Client::new(connection, &namespace.name)).await;
-        }
         // Boxed, so that the many polls and waits that never get here stay small.
         let needs_confirming = !matches!(kind, Kind::Page | Kind::Transient) && (outcome.is_some() || kind.is_write());
         if needs_confirming && !Box::pin(self.confirm(subject, counted)).await? {
@@ -136,6 +130,12 @@ impl Passage {
             if !is_imported {
                 return Ok(Answer::Superseded);
             }
+        }
+        if self.rpc.name == "DeleteWorkflowExecution"
+            && matches!(outcome, Some(Ok(_)))
+            && !Box::pin(self.confirm_deletion(temporal::Client::new(connection, &namespace.name))).await?
+        {
+            return Ok(Answer::Superseded);
         }
         charged?;
         Ok(outcome.map_or(Answer::Again, Answer::Final))
@@ -195,20 +195,21 @@ impl Passage {
         Ok(())
     }
 
-    /// Temporal deletes a run in the background. If the run were marked before that, it would be copied again.
-    async fn await_deletion(&self, client: temporal::Client) {
-        let Ok(request) = api::DeleteWorkflowExecutionRequest::decode(self.request.clone()) else { return };
-        let describe = api::DescribeWorkflowExecutionRequest {
-            namespace: request.namespace,
-            execution: request.workflow_execution,
-        };
-        let gone = async {
-            while client.raw(temporal::WORKFLOW_SERVICE, "DescribeWorkflowExecution", &describe).await.is_ok() {
-                sleep(DELETION_PAUSE).await;
+    /// Like [`Passage::confirm`], for a run that Temporal has closed and will delete. That can take it a minute.
+    async fn confirm_deletion(&self, client: temporal::Client) -> Result<bool> {
+        let request = api::DeleteWorkflowExecutionRequest::decode(self.request.clone()).unwrap_or_default();
+        let (namespace, execution) = (request.namespace, request.workflow_execution);
+        let describe = api::DescribeWorkflowExecutionRequest { namespace, execution: execution.clone() };
+        let run = match client.workflow("DescribeWorkflowExecution", &describe).await {
+            Ok(api::DescribeWorkflowExecutionResponse { workflow_execution_info, .. }) => {
+                workflow_execution_info.filter(|info| info.close_time.is_some()).and_then(|info| info.execution)
             }
+            Err(status) if status.code() == Code::NotFound => None,
+            Err(status) => return Err(unconfirmed(status.message())),
         };
-        // If it takes longer, the next sweep finds the run missing.
-        drop(timeout(DELETION_WAIT_MAX, gone).await);
+        let run = run.or(execution).unwrap_or_default();
+        let encoded_id = format!("{DELETION_MARK}{}", run.workflow_id);
+        self.confirm(Subject { encoded_id, run_ids: vec![run.run_id] }, None).await
     }
 
     /// Returns whether Temporal's response stands. If not, this cluster has taken over.

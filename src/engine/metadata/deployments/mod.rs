@@ -20,6 +20,7 @@ mod versions;
 
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::deployment_change::{Imported, Kind};
 use bristlecone_proto::node::{DeploymentChange, DeploymentChanged};
 use bristlecone_proto::record;
@@ -122,11 +123,12 @@ fn delete(draft: &mut Draft<'_>) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Sets a deployment or a version to what the source of a migration has. The limits on their number do not apply.
+/// Sets a deployment or a version to what a migration or a restore has read. The limits on their number do not apply.
 fn import(draft: &mut Draft<'_>, imported: &Imported) -> Result<(), Rejection> {
     let DeploymentChange { namespace_id, deployment_name, build_id, .. } = draft.change;
-    if !draft.view.namespace_by_id(namespace_id).is_some_and(|it| it.record.migration_phase().is_importing()) {
-        return Err(reply::failed_precondition("the namespace is not being copied from Temporal"));
+    let phase = draft.view.namespace_by_id(namespace_id).map(|it| it.record.migration_phase());
+    if !phase.is_some_and(|phase| phase.is_importing() || phase == Phase::Restoring) {
+        return Err(reply::failed_precondition("the namespace is not being copied or restored"));
     }
     if !build_id.is_empty() {
         draft.existing()?;

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use super::Draft;
 use crate::entity::Run;
 use crate::workflow::{fold, rebuild, routing};
-use crate::{Step, budget, stuck};
+use crate::{Step, admission, budget, stuck};
 
 impl Draft<'_> {
     /// Folds a batch that continues the run's history, and appends it unchanged. `accept` sees each event first.
@@ -35,8 +35,12 @@ impl Draft<'_> {
 
     /// Makes the run visible, if it is not yet. If it becomes the current run, the previous one must be closed.
     pub fn publish_imported(&mut self, run_id: &str, is_current: bool) {
-        self.run_mut(run_id).head.is_staged = false;
         let first_run_id = self.run(run_id).started.first_execution_run_id.clone();
+        let previous = self.entity.current().filter(|it| it.started.first_execution_run_id == first_run_id);
+        let follows_parent = is_current && previous.is_some_and(|it| it.head.is_parent);
+        let head = &mut self.run_mut(run_id).head;
+        head.is_staged = false;
+        head.is_parent |= follows_parent;
         let record = self.record_mut();
         record.staging.take_if(|staging| staging.run_id == run_id);
         if is_current {
@@ -49,6 +53,7 @@ impl Draft<'_> {
     pub fn finish_import(mut self, run_id: &str, reply: Reply) -> Step {
         self.end_batch(run_id);
         self.finish_folding(run_id);
+        admission::enroll_imported(&mut self, run_id);
         let callbacks = stuck::of_callbacks(&self.entity.due_callbacks, run_id);
         let run = self.run_mut(run_id);
         run.head.stuck = stuck::of_run(run, callbacks);

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use bristlecone_machine::entity::rows::Rows;
+use bristlecone_machine::time::nanos;
 use bristlecone_machine::{Entity, Limits, Run, rebuild};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -118,6 +119,8 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         next_workflow_task_attempt: 0,
         close_attempted: false,
         awaits_parent: false,
+        // An imported child gets its first task from a deadline that has passed.
+        first_task_backoff_until: run.head.first_task_backoff_until.filter(|at| nanos(at) > run.start_time),
         admission: None,
         depth: 0,
         is_parent: false,

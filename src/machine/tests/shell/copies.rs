@@ -29,6 +29,8 @@ impl Shell {
             versioning: run.head.versioning.clone(),
             reset_run_id: run.head.reset_run_id.clone(),
             cancel_request_id: run.head.cancel_request_id.clone(),
+            callbacks: run.callbacks.iter().map(|(_, callback)| callback.clone()).collect(),
+            start_time: run.head.reset_start_time,
         };
         let batches = batches.map(|events| History { events }).collect();
         ImportRun { run_id: run.id.clone(), batches, state: Some(state), pending_events: Vec::new() }

@@ -192,18 +192,19 @@ pub fn not_completed(run: &mut Run, count_attempt: bool, limits: &Limits) {
     } else {
         head.next_workflow_task_attempt = 1;
     }
-    let threshold = limits.problems_reported_from;
-    if threshold > 0 && head.workflow_task_problems >= threshold {
-        report_problem(run);
-    }
+    report_problems(run, limits);
 }
 
 const REPORTED_PROBLEMS: &str = "TemporalReportedProblems";
 
-fn report_problem(run: &mut Run) {
-    let words: Vec<&str> = run.head.last_problem.split(',').collect();
-    let problems = payload::keyword_list(&words);
-    set_attribute(run, REPORTED_PROBLEMS, Some(problems));
+/// Sets the search attribute that shows the run's last problem, if it has had enough of them in a row.
+pub fn report_problems(run: &mut Run, limits: &Limits) {
+    let threshold = limits.problems_reported_from;
+    if threshold > 0 && run.head.workflow_task_problems >= threshold {
+        let words: Vec<&str> = run.head.last_problem.split(',').collect();
+        let problems = payload::keyword_list(&words);
+        set_attribute(run, REPORTED_PROBLEMS, Some(problems));
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,76 @@
+//! Restores what a namespace has outside its record: worker deployments, task queue configurations and limits.
+
+use anyhow::anyhow;
+use bristlecone_engine::matching::LimitedQueue;
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_machine::admission;
+use bristlecone_proto::admin::RestoreNamespaceRequest;
+use bristlecone_proto::admin::restore_namespace_request::Change;
+use bristlecone_proto::node::{ChangeConcurrencyLimit, QueueKey, meta_call};
+use bristlecone_proto::record::ConcurrencyLimit;
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueConfig;
+
+use super::{Outcome, Restorer, retry};
+use crate::source::{Deployment, deployment_changes, queue_change};
+use crate::temporal::is_transient;
+
+impl Restorer<'_> {
+    /// Gives the held namespace the settings that its origin has in `view`. Call it before runs are restored, so that
+    /// the limits apply to them.
+    ///
+    /// # Errors
+    /// The cluster failed.
+    pub async fn restore_settings(&self, view: &MetaView) -> anyhow::Result<()> {
+        for (subject, change) in changes(view, &self.rename.from_id) {
+            let (namespace, change) = (self.rename.to_name.clone(), Some(change));
+            let request = RestoreNamespaceRequest { namespace, change, ..RestoreNamespaceRequest::default() };
+            match retry(async || self.admin.clone().restore_namespace(request.clone()).await).await {
+                Ok(_) => {}
+                Err(status) if is_transient(&status) || std::error::Error::source(&status).is_some() => {
+                    return Err(anyhow!("cannot restore {subject}: {}; run the command again", status.message()));
+                }
+                Err(status) => (self.observer)(&subject, Outcome::Failed(status.message().to_owned())),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns each change with its subject.
+fn changes(view: &MetaView, id: &str) -> Vec<(String, Change)> {
+    let mut changes = Vec::new();
+    for entry in view.deployments(id).into_iter().flat_map(|all| all.iter()) {
+        let versions = entry.versions().map(|it| (it.version.build_id.clone(), it.info.clone())).collect();
+        let (name, deployment) = (&entry.record.name, Deployment { record: entry.record.clone(), versions });
+        for call in deployment_changes(id, name, None, Some(&deployment)) {
+            if let meta_call::Kind::Deployment(change) = call {
+                changes.push((format!("worker deployment {name:?}"), Change::Deployment(change)));
+            }
+        }
+    }
+    for ((_, kind, name), config) in view.queue_configs().iter().filter(|(key, _)| key.0 == id) {
+        let queue = QueueKey { namespace_id: id.to_owned(), name: name.clone(), kind: *kind };
+        if let Some(meta_call::Kind::UpdateQueueConfig(update)) =
+            queue_change(queue, &TaskQueueConfig::default(), TaskQueueConfig::clone(config))
+        {
+            changes.push((format!("task queue {name:?}"), Change::QueueConfig(update)));
+        }
+    }
+    for (name, record) in view.concurrency_limits().of_namespace(id) {
+        let set = |workflow_type: &str, limit: &ConcurrencyLimit| {
+            Change::Limit(ChangeConcurrencyLimit {
+                queue: Some(LimitedQueue::new(id, name).key()),
+                set: Some(limit.clone()),
+                workflow_type: workflow_type.to_owned(),
+                ..ChangeConcurrencyLimit::default()
+            })
+        };
+        if name != admission::QUEUE {
+            changes.push((format!("the concurrency limit of {name:?}"), set("", record)));
+        }
+        for (workflow_type, limit) in &record.workflow_types {
+            changes.push((format!("the workflow limit of {workflow_type:?}"), set(workflow_type, limit)));
+        }
+    }
+    changes
+}
