@@ -217,7 +217,7 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
     name = cluster.create_namespace("orders")
     client, events = await cluster.connect(name), json.loads(files[0].read_text())["events"]
 
-    bad = tmp_path / "bad.json"
+    bad, origin = tmp_path / "bad.json", f"--source-namespace={namespace}"
     for history, problem in [
         (events[1:], "does not begin with the start"),
         (events[:5] + events[6:], "event"),
@@ -225,7 +225,7 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
         ([events[0] | {"userMetadata": {"summary": {"data": {"decoded": True}}}}], "encoded payloads"),
     ]:
         bad.write_text(json.dumps({"events": history}))
-        assert problem in cluster.cli("restore", "history", "-n", name, bad, succeeds=False)
+        assert problem in cluster.cli("restore", "history", "-n", name, bad, origin, succeeds=False)
     assert (await client.count_workflows()).count == 0
 
     # tctl shortens the values of enums, and the web UI may put the newest event first.
@@ -235,8 +235,8 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
         json.dumps(events[::-1]),
     )
     files[0].write_text(f'{{"events": {short}}}')
-    assert restore(cluster, "history", name, *files, "--source-namespace", namespace) == (2, 0)
-    assert restore(cluster, "history", name, files[0]) == (0, 1)
+    assert restore(cluster, "history", name, *files, origin) == (2, 0)
+    assert restore(cluster, "history", name, files[0], origin) == (0, 1)
     async with worker(client), worker(client, SLOW_QUEUE):
         await client.get_workflow_handle("order").signal(Order.ship)
         assert await client.get_workflow_handle("order").result() == ["early", "late", "packed"]

@@ -30,8 +30,8 @@ use bristlecone_proto::google::rpc;
 use bristlecone_proto::record::{self, SourceFinding};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    CountWorkflowExecutionsRequest, CountWorkflowExecutionsResponse, GetSystemInfoRequest, GetSystemInfoResponse,
-    ListWorkflowExecutionsRequest, ListWorkflowExecutionsResponse,
+    CountWorkflowExecutionsRequest, CountWorkflowExecutionsResponse, GetClusterInfoResponse, GetSystemInfoRequest,
+    GetSystemInfoResponse, ListWorkflowExecutionsRequest, ListWorkflowExecutionsResponse,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -138,9 +138,19 @@ impl Source {
     pub async fn open(client: Client, public_only: bool) -> Result<Self> {
         let system: GetSystemInfoResponse = client.workflow("GetSystemInfo", &GetSystemInfoRequest::default()).await?;
         check_version(&system.server_version)?;
+        if client.namespace() == "temporal-system" {
+            let problem = "it has Temporal's own workflows";
+            return Err(refused("system-namespace", "namespace temporal-system", problem, "leave it there"));
+        }
         let settings = Arc::new(namespace::read(&client).await?);
-        if !public_only && let Err(status) = describe_cluster(&client).await {
-            return Err(if is_closed(&status) { admin_closed(&status) } else { status.into() });
+        if public_only {
+            check_is_temporal(&client).await?;
+        } else if let Err(status) = describe_cluster(&client).await {
+            if !is_closed(&status) {
+                return Err(status.into());
+            }
+            check_is_temporal(&client).await?;
+            return Err(admin_closed(&status));
         }
         let version = system.server_version.into();
         Ok(Self { client, version, has_admin: !public_only, settings, task_queues: Arc::default() })
@@ -277,17 +287,30 @@ pub async fn way_back(client: &Client) -> Result<Option<String>> {
              which is permanent, or export to another cluster"
                 .to_owned(),
         )),
-        Err(status) if is_closed(&status) => Ok(Some(
-            "Temporal imports workflows only through its admin service, which is closed; use credentials with the \
-             system admin role, or export to another cluster"
-                .to_owned(),
-        )),
+        Err(status) if is_closed(&status) => {
+            check_is_temporal(client).await?;
+            let reason = "Temporal imports workflows only through its admin service, which is closed; use credentials \
+                          with the system admin role, or export to another cluster";
+            Ok(Some(reason.to_owned()))
+        }
         Err(status) => Err(status.into()),
     }
 }
 
 async fn describe_cluster(client: &Client) -> std::result::Result<wire::DescribeClusterResponse, Status> {
     client.admin("DescribeCluster", &()).await
+}
+
+/// A cluster that took itself for Temporal would forward calls in a loop.
+async fn check_is_temporal(client: &Client) -> Result<()> {
+    match client.workflow::<GetClusterInfoResponse>("GetClusterInfo", &()).await {
+        Ok(cluster) if cluster.persistence_store.starts_with("bristlecone") => {
+            let (problem, remedy) = ("that server is Bristlecone", "give the address of Temporal's frontend");
+            Err(refused("not-temporal", "--temporal-address", problem, remedy))
+        }
+        Err(status) if !is_closed(&status) => Err(status.into()),
+        _ => Ok(()),
+    }
 }
 
 fn check_version(version: &str) -> Result<()> {

@@ -100,7 +100,7 @@ impl SimTemporal {
             "GetSystemInfo" => {
                 GetSystemInfoResponse { server_version: "1.31.0".into(), ..Default::default() }.encode_to_vec()
             }
-            "DescribeCluster" => Vec::new(),
+            "DescribeCluster" | "GetClusterInfo" => Vec::new(),
             "DescribeMutableState" => self.describe(decode(&call.request)?).await?.encode_to_vec(),
             "GetWorkflowExecutionRawHistory" => self.history(decode(&call.request)?)?.encode_to_vec(),
             "PollWorkflowTaskQueue" => self.hand_out(&self.forward(call).await?, workflow_token)?,

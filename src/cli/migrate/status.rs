@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use bristlecone_base::stdio;
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos};
 use bristlecone_proto::migration::finding::Kind;
-use bristlecone_proto::migration::{Cutover, Finding, ListMigrationsRequest, Migration, MigrationStatus, Verification};
+use bristlecone_proto::migration::{
+    Cutover, Finding, ListMigrationsRequest, Migration, MigrationStatus, Phase, Verification,
+};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -50,6 +53,7 @@ pub(super) async fn wait(
     // Dropping the bar clears it.
     let bar = ProgressBar::new(0).with_style(style);
     let (mut last_healthy, mut known) = (Instant::now(), status.migration.clone().unwrap_or_default());
+    let mut reported = String::new();
     while !is_done(&known) {
         sleep(POLL_INTERVAL).await;
         let problem = match fetch(target, &status.namespace).await {
@@ -72,6 +76,12 @@ pub(super) async fn wait(
         match problem {
             Some(problem) if last_healthy.elapsed() > PATIENCE => {
                 bail!("{problem}; the cluster keeps trying, and `bristlecone migrate status` shows how far it is");
+            }
+            Some(problem) if bar.is_hidden() => {
+                if problem != reported {
+                    stdio::report(format_args!("{problem}; will retry"));
+                }
+                reported = problem;
             }
             Some(problem) => bar.set_message(format!("retrying: {problem}")),
             None => last_healthy = Instant::now(),
@@ -121,7 +131,10 @@ fn to_text(status: &MigrationStatus) -> String {
         add("Cutover", describe_cutover(cutover));
     }
     for finding in &migration.findings {
-        add(labels(finding).1, format!("{}: {}", finding.subject, finding.message));
+        let is_cut_over = matches!(migration.phase(), Phase::Watching | Phase::Completed);
+        let is_lost = is_cut_over && finding.kind() == Kind::DirectWriter;
+        let remedy = if is_lost { "; this cluster lacks that write, so repeat it here" } else { "" };
+        add(labels(finding).1, format!("{}: {}{remedy}", finding.subject, finding.message));
     }
     lines.join("\n")
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use bristlecone_migrate::restore::{JsonRun, Observer, Origin};
 
 use super::Destination;
@@ -27,10 +27,23 @@ pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<(
     let has_id = args.workflow_id.is_some() || args.run_id.is_some();
     ensure!(!has_id || args.files.len() == 1, "--workflow-id and --run-id apply to one file only");
     // Each file is read twice, so that only one is in memory, and a bad one is found before anything is written.
-    let started = args.files.iter().map(|path| anyhow::Ok((Reverse(read(path)?.start_time()), path)));
+    let name = args.destination.source_namespace()?;
+    let started = args.files.iter().map(|path| {
+        let run = read(path)?;
+        // A history does not name its own namespace. A copy that kept these references would act on the originals.
+        if args.destination.source_namespace.is_none()
+            && let Some(other) = run.family_namespaces().find(|it| *it != name)
+        {
+            bail!(
+                "{}: its parent or a child is in namespace {other:?}; pass --source-namespace with the namespace that \
+                 the run itself comes from",
+                path.display()
+            );
+        }
+        Ok((Reverse(run.start_time()), path))
+    });
     let mut files = started.collect::<anyhow::Result<Vec<_>>>()?;
     files.sort();
-    let name = args.destination.source_namespace()?;
     let restorer = args.destination.open(Origin { name: &name, id: "", settings: None }, observer).await?;
     for (_, path) in files {
         let mut run = read(path)?;

@@ -202,8 +202,9 @@ impl Target {
         let schedules: api::ListSchedulesResponse = self.workflow("ListSchedules", &list).await?;
         if runs.count > 0 || !schedules.schedules.is_empty() {
             return Err(Error::Fatal(format!(
-                "namespace {name} in Temporal has workflows or schedules, and Temporal cannot replace a run. Delete it \
-                 with `temporal operator namespace delete --namespace {name}`, or pass --temporal-namespace"
+                "namespace {name} in Temporal has workflows or schedules, and Temporal cannot replace a run. Pass \
+                 another --temporal-namespace, or delete it there, and not in this cluster: `temporal operator \
+                 namespace delete --namespace {name} --address TEMPORAL_HOST:PORT`"
             )));
         }
         self.set_stage(Stage::Closed).await?;

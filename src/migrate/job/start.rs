@@ -69,14 +69,16 @@ impl Context {
         let (id, name) = (namespace.id.clone(), namespace.name.clone());
         let in_use = || {
             reply::failed_precondition(format!(
-                "namespace {name} exists in this cluster and is not empty; delete it first: temporal operator \
-                 namespace delete --namespace {name}"
+                "namespace {name} exists in this cluster and is not empty; delete it here, and not in Temporal: \
+                 `temporal operator namespace delete --namespace {name} --address THIS_CLUSTER:PORT`"
             ))
         };
         if namespace.migration_phase().is_held() {
+            let is_exported = namespace.migration_phase() == Phase::Exported;
+            let first = if is_exported { "" } else { "`bristlecone migrate abort`, and then " };
             return Err(reply::failed_precondition(format!(
-                "namespace {name} belongs to another migration; end that with `bristlecone migrate abort`, and then \
-                 the same with --stop-forwarding"
+                "namespace {name} belongs to another migration or export; point its clients and workers at Temporal, \
+                 and end that with {first}`bristlecone migrate abort --stop-forwarding`"
             )));
         }
         if !self.is_empty(&id, deadline).await? {

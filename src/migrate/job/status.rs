@@ -48,10 +48,11 @@ pub fn summary(migration: &Migration) -> String {
         Phase::ExportCopying => local(&format!("Its closed runs are being exported to Temporal at {address}.")),
         Phase::ExportDraining | Phase::ExportQuiescing => local("The export is waiting for running tasks to end."),
         Phase::ExportHeld => local("Calls wait while the export copies the open runs."),
-        Phase::Exported => remote(
-            "The export is complete. Point all clients and workers at Temporal, and then run `bristlecone migrate \
-             abort --stop-forwarding`, which deletes the namespace here.",
-        ),
+        Phase::Exported => remote(&format!(
+            "The export is complete. Point all clients and workers at Temporal's namespace {}, and then run \
+             `bristlecone migrate abort --stop-forwarding`, which deletes the namespace here.",
+            migration.remote_namespace
+        )),
         Phase::ExportUndoing => local(&format!("The export is being undone: {}", migration.failure)),
         Phase::ExportStopped => local(&format!("The export has stopped: {}", migration.failure)),
         Phase::Restoring => local("It is held until its restore from a backup is complete."),

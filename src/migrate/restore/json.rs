@@ -58,6 +58,16 @@ impl JsonRun {
         Ok(Self { workflow_id: started.workflow_id.clone(), run_id, events })
     }
 
+    /// Returns the names of the namespaces of the run's parent and children.
+    pub fn family_namespaces(&self) -> impl Iterator<Item = &str> {
+        let names = self.events.iter().filter_map(|event| match event.attributes.as_ref()? {
+            Attributes::WorkflowExecutionStartedEventAttributes(it) => Some(it.parent_workflow_namespace.as_str()),
+            Attributes::StartChildWorkflowExecutionInitiatedEventAttributes(it) => Some(it.namespace.as_str()),
+            _ => None,
+        });
+        names.filter(|name| !name.is_empty())
+    }
+
     /// Returns when the run started, in Unix nanoseconds.
     pub fn start_time(&self) -> i64 {
         self.events.first().and_then(|event| event.event_time.as_ref()).map_or(0, bristlecone_machine::time::nanos)

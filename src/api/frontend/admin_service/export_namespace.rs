@@ -48,7 +48,8 @@ pub(crate) async fn export_namespace(
                 return Err(reply::failed_precondition(format!("namespace {other} is being exported; wait, or abort")));
             }
             if namespace.migration_phase().is_held() {
-                return Err(reply::failed_precondition(format!("this cluster does not serve namespace {name}")));
+                let summary = status(namespace).summary;
+                return Err(reply::failed_precondition(format!("namespace {name} cannot be exported. {summary}")));
             }
             export::prepare(Client::new(dialed, &remote_namespace), namespace).await?
         }

@@ -56,8 +56,8 @@ pub(crate) async fn restore_namespace(
             new.set_state(NamespaceState::Registered);
             new.set_history_archival_state(ArchivalState::Disabled);
             new.set_visibility_archival_state(ArchivalState::Disabled);
-            // Two clusters must not write to one archive.
-            if request.source_cluster_id == view.cluster.cluster_id {
+            // Two clusters must not write to one archive, and it was prepared only for the original's id.
+            if is_free && request.source_cluster_id == view.cluster.cluster_id {
                 new.history_archival_state = settings.history_archival_state;
                 new.history_archival_uri.clone_from(&settings.history_archival_uri);
                 new.visibility_archival_state = settings.visibility_archival_state;
