@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from datetime import datetime, timedelta
 
 import pytest
@@ -26,6 +27,7 @@ from temporalio.worker import Replayer
 from harness import NODES, WORKFLOW_OPTIONS, unique
 from orders import QUEUE, SLOW_QUEUE, WORKFLOWS, Counter, Invoice, Nap, Order, Part
 from orders import counted, events_of, first_task_end, resting_order, worker
+from proxy import proxy
 from servers import DEFAULT_SETTINGS, temporal_server, until
 
 CUSTOMER = TypedSearchAttributes([SearchAttributePair(SearchAttributeKey.for_keyword("Customer"), "ada")])
@@ -243,12 +245,25 @@ async def test_what_cannot_move_is_named_before_anything_waits(cluster, temporal
     name = cluster.create_namespace("orders")
     await (await cluster.connect(name)).start_workflow(Part.run, id="open", task_queue=QUEUE)
     output = await export(cluster, name, temporal, "--max-pause=1ms", succeeds=False)
-    assert "1 open runs takes at least" in output and "allow that with --max-pause" in output
+    assert "1 open runs takes at least" in output and "with --max-pause" in output
 
     start = {"activityId": "lonely", "activityType": {"name": "pack"}, "taskQueue": {"name": SLOW_QUEUE}}
     cluster.rpc("StartActivityExecution", namespace=name, requestId="once", startToCloseTimeout="60s", **start)
     output = await export(cluster, name, temporal, succeeds=False)
     assert 'standalone activities or Nexus operations are open, for example in "lonely"' in output
+
+
+@pytest.mark.full
+async def test_the_pause_ends_early_if_temporal_imports_too_slowly(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    here = await cluster.connect(name)
+    for group in range(10):
+        await asyncio.gather(*(here.start_workflow(Part.run, id=f"{group}-{n}", task_queue=QUEUE) for n in range(30)))
+    with proxy(temporal) as slow:
+        slow.rewrite["ImportWorkflowExecution"] = lambda response: time.sleep(3) or response
+        output = await export(cluster, name, slow, "--max-pause=20s", succeeds=False)
+    assert "300 open runs takes at least" in output and "copy has been deleted" in output
+    await here.get_workflow_handle("0-0").signal(Part.deliver, "still here")
 
 
 @pytest.mark.full

@@ -59,7 +59,9 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Copying while live ends with the first round that has at most this many runs.
 const CAUGHT_UP_RUNS: usize = 100;
 /// A run takes four calls, and by default a frontend of Temporal accepts 2,400 a second.
-const RUNS_PER_SECOND_MAX: u32 = 600;
+const RUN_TIME_MIN: Duration = Duration::from_micros(4_000_000 / 2_400);
+/// How long open runs are copied at most before their speed is judged.
+const TRIAL_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long the deletion of a failed copy is tried.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -212,7 +214,8 @@ impl ExportJob {
             Some(Some(Stage::Closed)) => "it keeps the closed runs that were copied, for the next export".to_owned(),
             Some(Some(Stage::Open | Stage::Complete)) | None => format!(
                 "it may have copies of open runs, which must not run; delete it with `temporal operator namespace \
-                 delete --namespace {name}`"
+                 delete --namespace {name} --address {}`",
+                migration.address()
             ),
         };
         let findings = vec![self.finding(finding::Kind::Note, format!("namespace {name} in Temporal"), message)];
@@ -298,13 +301,28 @@ impl Export<'_> {
     /// Fails if the export would only fail later, after applications have waited for it.
     async fn check_feasible(&self, options: Options) -> Result<()> {
         obstacles::refuse_lasting(&self.obstacles().await?)?;
+        self.check_speed(RUN_TIME_MIN, options).await
+    }
+
+    /// Fails soon after the copying of open runs has begun, if it is too slow. Otherwise it never completes.
+    async fn watch_speed(&self, options: Options) -> Result<()> {
+        let (before, trial) = (self.state.lock().progress.runs_copied, TRIAL_TIME_MAX.min(pause_max(options) / 4));
+        sleep(trial).await;
+        // Those in progress may be almost done.
+        let begun = self.state.lock().progress.runs_copied - before + runs::CONCURRENT_COPIES as u64;
+        self.retry(|| self.check_speed(trial / u32::try_from(begun).unwrap_or(u32::MAX), options)).await?;
+        std::future::pending().await
+    }
+
+    /// Fails if the open runs do not fit into the pause when each adds `run_time` to it.
+    async fn check_speed(&self, run_time: Duration, options: Options) -> Result<()> {
         let open = Filter::all_of(Vec::new()).and("ExecutionStatus", Check::Equal(Value::Status(Running)));
         let count = self.job.visibility.count(self.id, &open, deadline()).await?.count;
-        let shortest = Duration::from_secs(count.unsigned_abs()) / RUNS_PER_SECOND_MAX;
-        if options.pause_max.and_then(|limit| Duration::try_from(limit).ok()).is_some_and(|limit| limit < shortest) {
+        let shortest = run_time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        if shortest > pause_max(options) {
             return Err(Error::Fatal(format!(
-                "copying its {count} open runs takes at least {shortest:.1?}, during which calls wait, and longer if \
-                 Temporal's database is slow; allow that with --max-pause, or let runs finish"
+                "copying its {count} open runs takes at least {shortest:.1?}, during which calls wait; allow more than \
+                 that with --max-pause, or let runs finish"
             )));
         }
         Ok(())
@@ -350,7 +368,11 @@ impl Export<'_> {
             self.copy_settings().await?;
             while !self.copy_closed_runs(0).await? {}
             self.target.set_stage(Stage::Open).await?;
-            try_join(self.copy_routing(), self.copy_open_runs()).await?;
+            tokio::select! {
+                biased;
+                copied = try_join(self.copy_routing(), self.copy_open_runs()) => copied.map(drop)?,
+                too_slow = self.watch_speed(options) => return too_slow.map(|()| phase),
+            }
             self.target.set_stage(Stage::Complete).await?;
         }
         Ok(Phase::Exported)
@@ -466,6 +488,10 @@ impl Error {
 /// Returns whether the job has work to do in this phase.
 pub fn is_unfinished(phase: Phase) -> bool {
     phase.is_exporting() || phase == Phase::ExportUndoing
+}
+
+fn pause_max(options: Options) -> Duration {
+    options.pause_max.and_then(|limit| limit.try_into().ok()).unwrap_or_default()
 }
 
 fn deadline() -> Instant {

@@ -36,7 +36,7 @@ use super::{Error, Export, Result, deadline, settings};
 use crate::temporal::ADMIN_SERVICE;
 
 /// Enough to reach Temporal's default rate limit if a call takes 25 ms.
-const CONCURRENT_COPIES: usize = 64;
+pub(super) const CONCURRENT_COPIES: usize = 64;
 /// A copy holds about one page of events, in up to three forms. So only a few may be of runs that are not known to be
 /// smaller than `SMALL_RUN_BYTES`.
 pub(super) const LARGE_COPIES: usize = 8;

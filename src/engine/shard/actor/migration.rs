@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | A gateway's mark | while the namespace is being copied, until it is sealed |
 //! | A copy, or the copier's mark | while the namespace is being copied |
-//! | A restore | unless the namespace is held for another reason |
+//! | A restore | unless the namespace is being exported, or is held for another reason |
 //! | The deletion of a run by the cluster itself | also in a held namespace that is being deleted or discarded |
 //! | Any other change, or a task's start | unless the namespace is held |
 //!
@@ -15,6 +15,7 @@
 
 use bristlecone_machine::input::{Properties, Writer};
 use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, Reply, import};
@@ -25,12 +26,22 @@ use bristlecone_storage::state::keys::{Key, RunRow};
 use super::Actor;
 use crate::metadata::NamespaceEntry;
 use crate::shard::cache::RecentEvents;
-use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, reject};
+use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, is_wake, reject};
 use crate::shard::{CallError, EntityKey};
 
 impl Actor {
     /// Returns the message, unless its namespace's phase refuses it or it has to wait for current metadata.
     pub(super) fn pass_migration(&mut self, key: &EntityKey, message: ShardMessage) -> Option<ShardMessage> {
+        // An export waits until no message is on its way, and busy schedules would keep sending some.
+        if is_wake(&message.body)
+            && message.entity.kind() == EntityKind::Schedule
+            && self.ctx.meta.borrow().namespace_by_id(key.namespace_id()).map(|entry| entry.record.migration_phase())
+                == Some(Phase::ExportQuiescing)
+        {
+            self.wakes.finished();
+            self.retry_later(key, message, CallError::Busy);
+            return None;
+        }
         let Body::Input { input, respond: ReplyTo::Caller(_) } = &message.body else { return Some(message) };
         let refused = {
             let meta = self.ctx.meta.borrow();
@@ -115,6 +126,8 @@ fn refusal(namespace: Option<&NamespaceEntry>, entity: &EntityId, input: &Input)
         Kind::ClearMark(_) => None,
         Kind::Import(import) if import.is_copy => (!phase.is_importing()).then(|| not_now("is not being copied")),
         Kind::Import(_) if namespace.is_none() => Some(reply::rejected(reply::namespace_not_found(&entity.namespace))),
+        // The export may have passed the time at which the restored run closed.
+        Kind::Import(_) if phase.is_exporting() => Some(not_now("is being exported")),
         Kind::Import(_) => (phase.is_held() && phase != Phase::Restoring).then(|| not_now("is held for a migration")),
         _ if !phase.is_held() => None,
         // Only the cluster's own jobs leave out the namespace's name.
