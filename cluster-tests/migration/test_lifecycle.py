@@ -76,7 +76,7 @@ async def ran_every_second_once(client, name):
         assert times and times[-1] > now and times == [times[0] + step for step in range(len(times))], times
         return True
 
-    await until(has_caught_up, "every scheduled time")
+    await until(has_caught_up, f"every time of schedule {name}")
 
 
 class Migration:

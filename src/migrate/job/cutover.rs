@@ -4,6 +4,7 @@
 //! The commit follows a listing without marks that began after every shard was sealed, while nothing was being copied.
 //! Everything else only shortens the pause, or avoids refused marks.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bristlecone_machine::time::{duration_nanos, timestamp};
@@ -115,7 +116,8 @@ impl Attempt<'_> {
         session.mark_schedules(false).await;
         session.patiently(|| session.pass(true)).await;
         // A schedule remembers only its last ten runs.
-        session.copy_listed(Listing::ScheduledSince(timestamp(compared.saturating_sub(LAG_NANOS_MAX)))).await;
+        let since = timestamp(compared.saturating_sub(LAG_NANOS_MAX));
+        session.copy_listed(Listing::ScheduledSince(since), BTreeSet::new()).await;
         // From here on, only marked deployments and queues are read, so the pause does not grow with their number.
         session.patiently(|| session.copy_metadata(Metadata::All)).await;
         for _ in 0..CATCH_UP_PASSES_MAX {

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use bristlecone_engine::routing::ImportMode;
-use bristlecone_machine::time::{NANOS_PER_MS, nanos, timestamp};
+use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportSchedule};
 use bristlecone_proto::migration::Phase;
@@ -126,7 +126,7 @@ impl Session<'_> {
             let (mut state, mut unpaused) = (state_of(&description), description.clone());
             if let Some(processed) = undo_pause(&mut unpaused) {
                 // Only the resumed schedule shows where the missed times end.
-                let times = [processed.max(last_action(&description)) + NANOS_PER_MS, self.ctx.clock.wall()];
+                let times = [first_missed(&description, processed), self.ctx.clock.wall()];
                 let unpause = notes(RESUMING, times, &state_of(&unpaused).notes);
                 self.patch(&source, id, &description, SchedulePatch { unpause, ..SchedulePatch::default() }).await?;
             } else if state.paused {
@@ -236,6 +236,14 @@ fn undo_pause(description: &mut DescribeScheduleResponse) -> Option<UnixNanos> {
     Some(if has_dropped && last > 0 { last } else { processed })
 }
 
+/// Returns where the backfill of a schedule begins, which had run up to `processed`. Temporal selects the times before
+/// it adds their jitter.
+fn first_missed(description: &DescribeScheduleResponse, processed: UnixNanos) -> UnixNanos {
+    let changes = description.info.iter().flat_map(|info| [info.create_time, info.update_time]).flatten();
+    let changed = changes.map(|time| nanos(&time)).filter(|time| *time <= processed).max().unwrap_or(0);
+    processed.saturating_sub(jitter(description)).max(changed).max(last_action(description)) + NANOS_PER_MS
+}
+
 /// Returns the end of the times from `first` on that a schedule has missed before it was `resumed`.
 fn last_missed(
     description: &DescribeScheduleResponse,
@@ -249,8 +257,11 @@ fn last_missed(
     let next = since.iter().copied().chain(info.future_action_times.first().map(nanos)).min();
     let last = next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS);
     // The future times leave out one that only jitter has moved into the future, but Temporal still takes it.
-    let has_jitter = description.schedule.as_ref().and_then(|it| it.spec.as_ref()?.jitter).is_some();
-    if has_jitter { last.min(now) } else { last }
+    if jitter(description) > 0 { last.min(now) } else { last }
+}
+
+fn jitter(description: &DescribeScheduleResponse) -> i64 {
+    duration_nanos(description.schedule.as_ref().and_then(|schedule| schedule.spec.as_ref()?.jitter.as_ref()))
 }
 
 /// Returns the times in a range at which a backfill starts a run, as far as the schedule's remaining actions go.

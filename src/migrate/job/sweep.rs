@@ -4,7 +4,7 @@
 //! After a sweep, every run that Temporal listed is either copied as of the sweep's start or later, or marked.
 //! A sweep repeats a step that fails, and marks an entity that it cannot copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_machine::schedule::{NAMESPACE_DIVISION, WORKFLOW_TYPE};
@@ -18,6 +18,7 @@ use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::copier::URGENT_CONCURRENCY;
 use super::report::{LIST_MAX, found, message_of};
@@ -31,6 +32,8 @@ pub(super) const PAUSE_MIN: Duration = Duration::from_secs(3);
 /// How often the record is checked for a request.
 const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PAGE_SIZE: u32 = 500;
+/// The most runs that a sweep remembers, in about 5 MiB, so that it need not look at them twice.
+const COMPARED_MAX: usize = 200_000;
 const OPEN_RUNS: &str = "ExecutionStatus IN ('Running', 'Paused')";
 
 /// A sweep that began after a cutover was requested.
@@ -84,9 +87,12 @@ impl Session<'_> {
         self.patiently(|| self.refresh()).await;
         self.count_runs().await;
         // Temporal's listings do not show that an open run has changed, or that a run was deleted.
-        let mut after = Some(Bytes::new());
+        let (mut compared, mut after) = (BTreeSet::new(), Some(Bytes::new()));
         while let Some(position) = after {
             let (runs, next) = self.patiently(|| self.copies(Copies::OpenRuns, position.clone())).await;
+            if compared.len() < COMPARED_MAX {
+                compared.extend(runs.iter().map(|run| xxh3_128(run.run_id.as_bytes())));
+            }
             let entities = runs.into_iter().map(|run| self.entity(EntityKind::Workflow, &run.workflow_id));
             let entities: Vec<EntityId> = entities.collect();
             let copy = |entity| self.copy_or_mark(entity, Vec::new(), None);
@@ -94,9 +100,9 @@ impl Session<'_> {
             after = next;
         }
         // In this order, a run that closes meanwhile is in at least one listing.
-        self.copy_listed(Listing::Open).await;
+        self.copy_listed(Listing::Open, compared).await;
         let since = self.closed_listed.lock().map(|time| timestamp(time.saturating_sub(LAG_NANOS_MAX)));
-        self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince)).await;
+        self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince), BTreeSet::new()).await;
         *self.closed_listed.lock() = Some(began);
         // A cutover copies all of them again.
         self.mark_schedules(true).await;
@@ -108,13 +114,14 @@ impl Session<'_> {
         self.board.lock().progress.is_first_pass_done = true;
     }
 
-    /// Copies the listed runs that the copy lacks, or has as open although they are closed.
-    pub async fn copy_listed(&self, listing: Listing) {
+    /// Copies the listed runs that the copy lacks, or has as open although they are closed. Skips those whose ids
+    /// have the hashes `compared`.
+    pub async fn copy_listed(&self, listing: Listing, compared: BTreeSet<u128>) {
         let mut token = Some(Bytes::new());
         while let Some(position) = token {
             let (runs, next) = self.patiently(|| self.listed(listing, position.clone())).await;
             let mut by_workflow: BTreeMap<String, Vec<Listed>> = BTreeMap::new();
-            for run in runs {
+            for run in runs.into_iter().filter(|run| !compared.contains(&xxh3_128(run.run_id.as_bytes()))) {
                 by_workflow.entry(run.workflow_id.clone()).or_default().push(run);
             }
             let copy = |(id, runs)| self.copy_missing(id, runs);
