@@ -1,7 +1,8 @@
 //! Reads a namespace at Temporal, in the form that the importer takes.
 //!
 //! # Contract
-//! Nothing here changes the source, and no failed call is retried. Whatever is not understood is refused by name.
+//! Only [`Source::complete_schedule`] writes to the source, and no failed call is retried. Whatever is not understood
+//! is refused by name.
 //!
 //! A run is read in two steps: its state, and then its history up to the event at which that state ends. The two
 //! therefore agree, however the run changes meanwhile. The state comes from Temporal's admin service. The public API
@@ -29,8 +30,8 @@ use bristlecone_proto::google::rpc;
 use bristlecone_proto::record::{self, SourceFinding};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    CountWorkflowExecutionsRequest, CountWorkflowExecutionsResponse, GetSystemInfoRequest, GetSystemInfoResponse,
-    ListWorkflowExecutionsRequest, ListWorkflowExecutionsResponse,
+    CountWorkflowExecutionsRequest, CountWorkflowExecutionsResponse, GetClusterInfoResponse, GetSystemInfoRequest,
+    GetSystemInfoResponse, ListWorkflowExecutionsRequest, ListWorkflowExecutionsResponse,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -38,18 +39,21 @@ use prost::Message;
 use prost_types::Timestamp;
 use tonic::{Code, Status};
 
+pub(crate) use self::events::decode_whole;
 pub use self::events::{Relative, client_identity, linked_run_id, relatives};
 pub use self::history::History;
-pub use self::metadata::Deployment;
+pub use self::metadata::{Deployment, Metadata};
+pub(crate) use self::metadata::{deployment_changes, queue_change};
 pub use self::run::Run;
+pub use self::schedule::has_manual_actions;
 use crate::temporal::{self, Client};
 
 /// The releases whose stored state we know.
 const VERSIONS: [&str; 2] = ["1.31", "1.32"];
 /// The number of items to ask for in a page of a listing.
 const PAGE_SIZE: i32 = 500;
-/// The most task queues whose configuration is copied. Each costs calls while applications are paused.
-const TASK_QUEUES_MAX: usize = 256;
+/// The most task queues whose configuration is read. Each costs three calls in every sweep.
+const TASK_QUEUES_MAX: usize = 10_000;
 
 /// A namespace at Temporal. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -97,8 +101,8 @@ pub enum Listing {
     Closed,
     /// Runs that closed at or after this time of Temporal's clock.
     ClosedSince(Timestamp),
-    /// Runs that started at or after this time of Temporal's clock.
-    StartedSince(Timestamp),
+    /// Runs that a schedule started at or after this time of Temporal's clock.
+    ScheduledSince(Timestamp),
 }
 
 /// A page of a listing.
@@ -134,9 +138,19 @@ impl Source {
     pub async fn open(client: Client, public_only: bool) -> Result<Self> {
         let system: GetSystemInfoResponse = client.workflow("GetSystemInfo", &GetSystemInfoRequest::default()).await?;
         check_version(&system.server_version)?;
+        if client.namespace() == "temporal-system" {
+            let problem = "it has Temporal's own workflows";
+            return Err(refused("system-namespace", "namespace temporal-system", problem, "leave it there"));
+        }
         let settings = Arc::new(namespace::read(&client).await?);
-        if !public_only && let Err(status) = describe_cluster(&client).await {
-            return Err(if is_closed(&status) { admin_closed(&status) } else { status.into() });
+        if public_only {
+            check_is_temporal(&client).await?;
+        } else if let Err(status) = describe_cluster(&client).await {
+            if !is_closed(&status) {
+                return Err(status.into());
+            }
+            check_is_temporal(&client).await?;
+            return Err(admin_closed(&status));
         }
         let version = system.server_version.into();
         Ok(Self { client, version, has_admin: !public_only, settings, task_queues: Arc::default() })
@@ -179,9 +193,7 @@ impl Source {
     pub async fn list_runs(&self, listing: Listing, token: Bytes) -> Result<Page<Listed>> {
         let page = self.list(listing.query(), token).await?;
         let listed = |info: WorkflowExecutionInfo| {
-            if info.close_time.is_none() {
-                self.note_task_queue(&info.task_queue);
-            }
+            self.note_task_queue(&info.task_queue);
             let execution = info.execution.unwrap_or_default();
             Listed {
                 workflow_id: execution.workflow_id,
@@ -256,7 +268,9 @@ impl Listing {
             Self::Open => "CloseTime IS NULL".to_owned(),
             Self::Closed => "CloseTime IS NOT NULL".to_owned(),
             Self::ClosedSince(time) => format!("CloseTime >= '{}'", format(time)),
-            Self::StartedSince(time) => format!("StartTime >= '{}'", format(time)),
+            Self::ScheduledSince(time) => {
+                format!("StartTime >= '{}' AND TemporalScheduledById IS NOT NULL", format(time))
+            }
         }
     }
 }
@@ -273,17 +287,30 @@ pub async fn way_back(client: &Client) -> Result<Option<String>> {
              which is permanent, or export to another cluster"
                 .to_owned(),
         )),
-        Err(status) if is_closed(&status) => Ok(Some(
-            "Temporal imports workflows only through its admin service, which is closed; use credentials with the \
-             system admin role, or export to another cluster"
-                .to_owned(),
-        )),
+        Err(status) if is_closed(&status) => {
+            check_is_temporal(client).await?;
+            let reason = "Temporal imports workflows only through its admin service, which is closed; use credentials \
+                          with the system admin role, or export to another cluster";
+            Ok(Some(reason.to_owned()))
+        }
         Err(status) => Err(status.into()),
     }
 }
 
 async fn describe_cluster(client: &Client) -> std::result::Result<wire::DescribeClusterResponse, Status> {
     client.admin("DescribeCluster", &()).await
+}
+
+/// A cluster that took itself for Temporal would forward calls in a loop.
+async fn check_is_temporal(client: &Client) -> Result<()> {
+    match client.workflow::<GetClusterInfoResponse>("GetClusterInfo", &()).await {
+        Ok(cluster) if cluster.persistence_store.starts_with("bristlecone") => {
+            let (problem, remedy) = ("that server is Bristlecone", "give the address of Temporal's frontend");
+            Err(refused("not-temporal", "--temporal-address", problem, remedy))
+        }
+        Err(status) if !is_closed(&status) => Err(status.into()),
+        _ => Ok(()),
+    }
 }
 
 fn check_version(version: &str) -> Result<()> {

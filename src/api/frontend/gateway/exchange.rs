@@ -4,6 +4,7 @@
 //! | After Temporal has responded to | The response stands once |
 //! | --- | --- |
 //! | A write of an entity, or a poll with a task, during an import | The entity's shard has committed a mark |
+//! | A request for a further page | It arrives, since the first page was confirmed |
 //! | Any other read or write | A read barrier shows that Temporal still owns the namespace, which is not sealed |
 //!
 //! A failure is confirmed too: it may hide an effect, or reveal one. While the namespace is sealed, the response waits
@@ -17,6 +18,7 @@ use std::time::Duration;
 use bristlecone_base::memory;
 use bristlecone_engine::metadata::{ForwardedCall, NamespaceEntry};
 use bristlecone_machine::reply::{self, code, plain};
+use bristlecone_migrate::job::{DELETION_MARK, Writer};
 use bristlecone_migrate::temporal;
 use bristlecone_proto::entity::{AddMark, Rejection};
 use bristlecone_proto::google::rpc;
@@ -28,7 +30,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -36,18 +38,17 @@ use super::layout::{self, Kind, Subject};
 use super::{Passage, count, remote_id, tokens};
 use crate::frontend::{Result, check, entity_id, errors};
 
-/// The timeout of a forwarded poll, which Temporal ends a second earlier. It rejects one below two seconds. A cutover
-/// waits for these polls, because canceling one could lose a task that has just been started for it.
+/// The timeout of a poll that a cutover waits for. Temporal ends it a second earlier, and rejects one below 2 s.
+/// Other polls keep their own timeout, since a slow Temporal loses a task that it cannot start and deliver in time.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// How long a poll that has outlasted the cutover may still return a task, which the copy may show as started.
+const POLL_GRACE: Duration = Duration::from_secs(1);
 /// Temporal ends a poll sooner than this only if it means to, such as for a worker that shuts down.
 const POLL_TIME_MIN: Duration = Duration::from_millis(500);
 /// The least time that a mark gets, even after the caller's deadline.
 const CONFIRM_TIME_MIN: Duration = Duration::from_secs(10);
 /// The pause before a refused mark is tried again. The shard's metadata may be behind this node's, or ahead of it.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
-/// How long a deletion waits to take effect in Temporal, and how often it checks.
-const DELETION_WAIT_MAX: Duration = Duration::from_secs(3);
-const DELETION_PAUSE: Duration = Duration::from_millis(100);
 
 /// The result of an exchange.
 pub enum Answer {
@@ -80,10 +81,7 @@ impl Passage {
         counted: Option<ForwardedCall>,
         caller: &mut oneshot::Sender<Answer>,
     ) -> Result<Answer> {
-        let (kind, sent) = (self.layout.kind, Instant::now());
-        if self.frontend.meta().is_clone() {
-            return Err(reply::failed_precondition("this cluster is a clone, so it forwards no calls to Temporal"));
-        }
+        let (kind, sent) = (self.kind, Instant::now());
         if let Some(hold) = self.frontend.meta().hold() {
             return Err(Rejection { code: code::UNAVAILABLE, ..hold.rejection() });
         }
@@ -95,7 +93,12 @@ impl Passage {
                 Ok(Answer::Superseded)
             };
         }
-        let (connection, call) = (self.frontend.connection_to_temporal(namespace)?, self.outgoing(namespace));
+        let connection = self.frontend.connection_to_temporal(namespace)?;
+        let (call, is_long_poll) = (self.outgoing(namespace, counted.is_some()), kind.is_poll() && counted.is_none());
+        let overtaken = async {
+            self.wait_while(record::Namespace::is_forwarded).await;
+            sleep(POLL_GRACE).await;
+        };
         self.note(&self.layout.subject(&self.request, &[]))?;
         count("forwarded");
         let is_cancelable = self.rpc.may_wait();
@@ -104,6 +107,8 @@ impl Passage {
             outcome = connection.call(call) => Some(outcome.map_err(|status| rejection(&status))),
             () = caller.closed(), if is_cancelable => None,
             () = self.wait_while(is_open_at_temporal), if is_cancelable && !kind.is_poll() => None,
+            () = overtaken, if is_long_poll => None,
+            () = self.frontend.drained(), if is_long_poll => None,
         };
         let response = outcome.as_ref().and_then(|outcome| outcome.as_deref().ok()).unwrap_or_default();
         let charged = memory::charge_response(response.len());
@@ -118,16 +123,19 @@ impl Passage {
                 outcome => outcome.map_or(Answer::Again, Answer::Final),
             });
         }
-        if self.rpc.name == "DeleteWorkflowExecution" && matches!(outcome, Some(Ok(_))) {
-            self.await_deletion(temporal::Client::new(connection, &namespace.name)).await;
-        }
         // Boxed, so that the many polls and waits that never get here stay small.
-        let needs_confirming = kind != Kind::Transient && (outcome.is_some() || kind.is_write());
+        let needs_confirming = !matches!(kind, Kind::Page | Kind::Transient) && (outcome.is_some() || kind.is_write());
         if needs_confirming && !Box::pin(self.confirm(subject, counted)).await? {
-            let is_imported = kind == Kind::ActivityPoll && Box::pin(self.is_started_here(namespace, response)).await?;
+            let is_imported = kind.is_poll() && Box::pin(self.is_started_here(namespace, response)).await?;
             if !is_imported {
                 return Ok(Answer::Superseded);
             }
+        }
+        if self.rpc.name == "DeleteWorkflowExecution"
+            && matches!(outcome, Some(Ok(_)))
+            && !Box::pin(self.confirm_deletion(temporal::Client::new(connection, &namespace.name))).await?
+        {
+            return Ok(Answer::Superseded);
         }
         charged?;
         Ok(outcome.map_or(Answer::Again, Answer::Final))
@@ -146,9 +154,8 @@ impl Passage {
     }
 
     /// Returns the call that Temporal gets.
-    fn outgoing(&self, namespace: &record::Namespace) -> temporal::Call {
+    fn outgoing(&self, namespace: &record::Namespace, is_counted: bool) -> temporal::Call {
         let request = match self.rpc.name {
-            layout::HISTORY => tokens::history_for_temporal(&self.request, self.frontend.tokens()),
             layout::UPDATE if self.call.is_sdk() => Some(until_accepted(&self.request)),
             _ if namespace.migration_phase().pauses_polls() => Some(self.layout.without_eager_task(&self.request)),
             _ => None,
@@ -164,12 +171,14 @@ impl Passage {
                 metadata.insert(name, value);
             }
         }
-        let left = self.deadline().saturating_duration_since(Instant::now());
+        let (now, deadline) = (Instant::now(), self.deadline());
+        let poll_end = if is_counted { now } else { self.call.within_polls_end(deadline) };
+        let end = if self.kind.is_poll() { deadline.min(poll_end.max(now + POLL_TIMEOUT)) } else { deadline };
         temporal::Call {
             path: self.rpc.method().path(),
             metadata,
             request: request.unwrap_or_else(|| self.request.clone()),
-            timeout: if self.layout.kind.is_poll() { left.min(POLL_TIMEOUT) } else { left },
+            timeout: end.saturating_duration_since(now),
         }
     }
 
@@ -178,25 +187,29 @@ impl Passage {
         if !subject.encoded_id.is_empty() {
             check::workflow_id(&subject.encoded_id, &self.frontend.settings().core)?;
             let identity = self.layout.identity(&self.request);
-            self.frontend.metadata().forwarded().note(&self.namespace_id, &subject.encoded_id, identity);
+            let writer = Writer { namespace_id: &self.namespace_id, workflow_id: &subject.encoded_id, identity };
+            let task = tokens::TaskToken::parse(self.layout.token(&self.request)).unwrap_or_default();
+            let fingerprints = writer.of_call(self.rpc.name, self.request.clone(), task.scheduled_event_id);
+            self.frontend.metadata().forwarded().note(fingerprints);
         }
         Ok(())
     }
 
-    /// Temporal deletes a run in the background. If the run were marked before that, it would be copied again.
-    async fn await_deletion(&self, client: temporal::Client) {
-        let Ok(request) = api::DeleteWorkflowExecutionRequest::decode(self.request.clone()) else { return };
-        let describe = api::DescribeWorkflowExecutionRequest {
-            namespace: request.namespace,
-            execution: request.workflow_execution,
-        };
-        let gone = async {
-            while client.raw(temporal::WORKFLOW_SERVICE, "DescribeWorkflowExecution", &describe).await.is_ok() {
-                sleep(DELETION_PAUSE).await;
+    /// Like [`Passage::confirm`], for a run that Temporal has closed and will delete. That can take it a minute.
+    async fn confirm_deletion(&self, client: temporal::Client) -> Result<bool> {
+        let request = api::DeleteWorkflowExecutionRequest::decode(self.request.clone()).unwrap_or_default();
+        let (namespace, execution) = (request.namespace, request.workflow_execution);
+        let describe = api::DescribeWorkflowExecutionRequest { namespace, execution: execution.clone() };
+        let run = match client.workflow("DescribeWorkflowExecution", &describe).await {
+            Ok(api::DescribeWorkflowExecutionResponse { workflow_execution_info, .. }) => {
+                workflow_execution_info.filter(|info| info.close_time.is_some()).and_then(|info| info.execution)
             }
+            Err(status) if status.code() == Code::NotFound => None,
+            Err(status) => return Err(unconfirmed(status.message())),
         };
-        // If it takes longer, the next sweep finds the run missing.
-        drop(timeout(DELETION_WAIT_MAX, gone).await);
+        let run = run.or(execution).unwrap_or_default();
+        let encoded_id = format!("{DELETION_MARK}{}", run.workflow_id);
+        self.confirm(Subject { encoded_id, run_ids: vec![run.run_id] }, None).await
     }
 
     /// Returns whether Temporal's response stands. If not, this cluster has taken over.
@@ -239,16 +252,28 @@ impl Passage {
 
     /// Returns whether the attempt that Temporal started for a poll was imported as started.
     async fn is_started_here(&self, namespace: &record::Namespace, response: &[u8]) -> Result<bool> {
-        let Ok(task) = api::PollActivityTaskQueueResponse::decode(response) else { return Ok(false) };
-        let execution = task.workflow_execution.unwrap_or_default();
+        let (execution, activity_id, attempt, started) = if self.kind == Kind::ActivityPoll {
+            let task = api::PollActivityTaskQueueResponse::decode(response).unwrap_or_default();
+            (task.workflow_execution, Some(task.activity_id), task.attempt, task.started_time)
+        } else if self.rpc.name == "PollWorkflowTaskQueue" {
+            let task = api::PollWorkflowTaskQueueResponse::decode(response).unwrap_or_default();
+            (task.workflow_execution, None, task.attempt, task.started_time)
+        } else {
+            return Ok(false);
+        };
+        let Some(execution) = execution.filter(|_| started.is_some()) else { return Ok(false) };
         let entity = entity_id(namespace, &execution.workflow_id);
         let describe =
             api::DescribeWorkflowExecutionRequest { namespace: namespace.name.clone(), execution: Some(execution) };
         match self.frontend.router().call(&entity, describe, self.deadline()).await {
-            Ok(run) => Ok(run.pending_activities.iter().any(|pending| {
-                (&pending.activity_id, pending.attempt, pending.last_started_time)
-                    == (&task.activity_id, task.attempt, task.started_time)
-            })),
+            Ok(run) => {
+                let activities = run.pending_activities.into_iter();
+                let mut pending = activities
+                    .map(|it| (Some(it.activity_id), it.attempt, it.last_started_time))
+                    .chain(run.pending_workflow_task.map(|it| (None, it.attempt, it.started_time)));
+                let task = (activity_id, attempt, started);
+                Ok(pending.any(|it| it == task))
+            }
             Err(rejection) if rejection.code == code::NOT_FOUND => Ok(false),
             Err(rejection) => Err(rejection),
         }
