@@ -85,7 +85,7 @@ const BOXED: &[&str] = &[
     ".bristlecone.node.v1.Response.kind.measurements",
     ".bristlecone.node.v1.MetaCall.kind.backup",
     ".bristlecone.node.v1.MetaCall.kind.deployment",
-    ".bristlecone.admin.v1.RestoreNamespaceRequest.change.deployment",
+    ".bristlecone.admin.v1.RecreateNamespaceRequest.change.deployment",
     ".bristlecone.node.v1.MetaReply.deployment",
     ".bristlecone.node.v1.DeploymentChange.kind.import",
     ".bristlecone.node.v1.Deliver.task.activity",

@@ -21,7 +21,7 @@ use bristlecone_base::tls::client::ApiChannel;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{
-    RestoreEntityRequest, RestoreEntityResponse, RestoreNamespaceRequest, RestoreNamespaceResponse,
+    RecreateNamespaceRequest, RecreateNamespaceResponse, RestoreEntityRequest, RestoreEntityResponse,
 };
 use bristlecone_proto::entity::{Import, ImportRun, RunState, import};
 use bristlecone_proto::record::Namespace;
@@ -110,14 +110,14 @@ impl<'a> Restorer<'a> {
         entropy: Arc<dyn Entropy>,
         observer: Observer<'a>,
     ) -> Result<Self, Status> {
-        let request = RestoreNamespaceRequest {
+        let request = RecreateNamespaceRequest {
             namespace: name.to_owned(),
             settings: origin.settings.map(|(settings, _)| Namespace { migration: None, ..settings.clone() }),
             source_cluster_id: origin.settings.map_or("", |(_, cluster_id)| cluster_id).to_owned(),
-            ..RestoreNamespaceRequest::default()
+            ..RecreateNamespaceRequest::default()
         };
-        let RestoreNamespaceResponse { namespace_id: to_id, is_held } =
-            retry(async || admin.clone().restore_namespace(request.clone()).await).await?;
+        let RecreateNamespaceResponse { namespace_id: to_id, is_held } =
+            retry(async || admin.clone().recreate_namespace(request.clone()).await).await?;
         let rename = Rename { from_name: origin.name.into(), from_id: origin.id.into(), to_name: name.into(), to_id };
         Ok(Self { admin, rename, is_held, entropy, observer })
     }
@@ -133,8 +133,8 @@ impl<'a> Restorer<'a> {
     /// The call failed.
     pub async fn finish(&self) -> Result<(), Status> {
         let namespace = self.rename.to_name.clone();
-        let request = RestoreNamespaceRequest { namespace, finish: true, ..RestoreNamespaceRequest::default() };
-        retry(async || self.admin.clone().restore_namespace(request.clone()).await).await.map(drop)
+        let request = RecreateNamespaceRequest { namespace, finish: true, ..RecreateNamespaceRequest::default() };
+        retry(async || self.admin.clone().recreate_namespace(request.clone()).await).await.map(drop)
     }
 
     /// Restores runs, given by workflow id and run id, several at a time. Those of one workflow id keep their order.

@@ -178,8 +178,8 @@ admin_rpcs! {
         abort_migration(request, deadline), audit [namespace, stop_forwarding];
     ExportNamespace(ExportNamespaceRequest) -> MigrationStatus: ClusterAdmin,
         export_namespace(request, deadline), audit [namespace, target_namespace], settings target_address;
-    RestoreNamespace(RestoreNamespaceRequest) -> RestoreNamespaceResponse: ClusterAdmin,
-        restore_namespace(request, deadline), audit [namespace, finish];
+    RecreateNamespace(RecreateNamespaceRequest) -> RecreateNamespaceResponse: ClusterAdmin,
+        recreate_namespace(request, deadline), audit [namespace, finish];
     RestoreEntity(RestoreEntityRequest) -> RestoreEntityResponse: ClusterAdmin,
         restore_entity(request, deadline), audit [namespace, encoded_id];
     ReleaseWorkflow(ReleaseWorkflowRequest) -> ReleaseWorkflowResponse: ClusterAdmin,

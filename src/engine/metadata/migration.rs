@@ -413,7 +413,10 @@ fn has_remote_work(migration: &Migration) -> bool {
 
 fn wrong_phase(migration: &Migration, action: &str) -> Rejection {
     let phase = migration.phase().label();
-    reply::failed_precondition(format!("the namespace cannot be {action} while its migration is in the phase {phase}"))
+    reply::failed_precondition(format!(
+        "the namespace cannot be {action} while its migration is in the phase {phase}; `bristlecone migrate status` \
+         names the next step"
+    ))
 }
 
 fn ended() -> Rejection {

@@ -4,8 +4,8 @@ use anyhow::anyhow;
 use bristlecone_engine::matching::LimitedQueue;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::admission;
-use bristlecone_proto::admin::RestoreNamespaceRequest;
-use bristlecone_proto::admin::restore_namespace_request::Change;
+use bristlecone_proto::admin::RecreateNamespaceRequest;
+use bristlecone_proto::admin::recreate_namespace_request::Change;
 use bristlecone_proto::node::{ChangeConcurrencyLimit, QueueKey, meta_call};
 use bristlecone_proto::record::ConcurrencyLimit;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueConfig;
@@ -23,8 +23,8 @@ impl Restorer<'_> {
     pub async fn restore_settings(&self, view: &MetaView) -> anyhow::Result<()> {
         for (subject, change) in changes(view, &self.rename.from_id) {
             let (namespace, change) = (self.rename.to_name.clone(), Some(change));
-            let request = RestoreNamespaceRequest { namespace, change, ..RestoreNamespaceRequest::default() };
-            match retry(async || self.admin.clone().restore_namespace(request.clone()).await).await {
+            let request = RecreateNamespaceRequest { namespace, change, ..RecreateNamespaceRequest::default() };
+            match retry(async || self.admin.clone().recreate_namespace(request.clone()).await).await {
                 Ok(_) => {}
                 Err(status) if is_transient(&status) || std::error::Error::source(&status).is_some() => {
                     return Err(anyhow!("cannot restore {subject}: {}; run the command again", status.message()));

@@ -4,6 +4,7 @@
 //! its memory, and shows them when it continues as new, which it does on request.
 
 use bristlecone_machine::time::{NANOS_PER_MS, nanos};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::ImportSchedule;
 use bristlecone_proto::record::ScheduleResult;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -23,9 +24,8 @@ use tonic::Status;
 use super::{PAGE_SIZE, Page, Result, Run, Source, is_closed, refused, unless_missing, wire};
 use crate::temporal::decode;
 
-/// The workflow behind a schedule has this type, and an id with this prefix.
+/// The workflow behind a schedule has this type. Its id is encoded like that of our entity.
 const SCHEDULER_TYPE: &str = "temporal-sys-scheduler-workflow";
-const SCHEDULER_PREFIX: &str = "temporal-sys-scheduler:";
 /// An action that starts further from its time than this may be part of a backfill.
 const ON_TIME_NANOS: i64 = 5_000 * NANOS_PER_MS;
 
@@ -158,7 +158,7 @@ impl Source {
 
     /// Returns the run behind a schedule. Temporal's newer kind of schedule has none.
     async fn scheduler(&self, id: &str, info: &ScheduleInfo) -> Result<Option<WorkflowExecution>> {
-        let execution = WorkflowExecution { workflow_id: format!("{SCHEDULER_PREFIX}{id}"), run_id: String::new() };
+        let execution = WorkflowExecution { workflow_id: EntityKind::Schedule.encode(id), run_id: String::new() };
         let run = self.describe(execution).await?.and_then(|described| described.workflow_execution_info);
         let run = run.filter(|run| run.close_time.is_none());
         match run.filter(|run| run.r#type.as_ref().is_some_and(|kind| kind.name == SCHEDULER_TYPE)) {

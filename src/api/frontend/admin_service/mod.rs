@@ -98,7 +98,7 @@ pub(crate) use release_workflow::release_workflow;
 pub(crate) use relocate_archive::relocate_archive;
 pub(crate) use remove_node::remove_node;
 pub use remove_node::remove_replaced;
-pub(crate) use restores::{restore_entity, restore_namespace};
+pub(crate) use restores::{recreate_namespace, restore_entity};
 pub(crate) use resume_cluster::resume_cluster;
 pub(crate) use revoke_api_key::revoke_api_key;
 pub(crate) use revoke_join_token::revoke_join_token;

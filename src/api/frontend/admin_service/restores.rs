@@ -4,9 +4,9 @@
 use bristlecone_engine::metadata::migration::copy_settings;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::timestamp;
-use bristlecone_proto::admin::restore_namespace_request::Change;
+use bristlecone_proto::admin::recreate_namespace_request::Change;
 use bristlecone_proto::admin::{
-    RestoreEntityRequest, RestoreEntityResponse, RestoreNamespaceRequest, RestoreNamespaceResponse,
+    RecreateNamespaceRequest, RecreateNamespaceResponse, RestoreEntityRequest, RestoreEntityResponse,
 };
 use bristlecone_proto::entity::{EntityId, Import, import};
 use bristlecone_proto::migration::Phase;
@@ -22,11 +22,11 @@ use super::{Admin, Result};
 /// The longest name of a namespace, and the longest id of a workflow or schedule, in bytes.
 const NAME_BYTES_MAX: usize = 1_000;
 
-pub(crate) async fn restore_namespace(
+pub(crate) async fn recreate_namespace(
     admin: &Admin,
-    request: RestoreNamespaceRequest,
+    request: RecreateNamespaceRequest,
     deadline: Instant,
-) -> Result<RestoreNamespaceResponse> {
+) -> Result<RecreateNamespaceResponse> {
     let name = request.namespace;
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
@@ -76,7 +76,7 @@ pub(crate) async fn restore_namespace(
         }
         admin.meta.call(in_namespace(change, namespace.id.clone())?, deadline).await?;
     }
-    Ok(RestoreNamespaceResponse { is_held, namespace_id: namespace.id })
+    Ok(RecreateNamespaceResponse { is_held, namespace_id: namespace.id })
 }
 
 fn in_namespace(change: Change, namespace_id: String) -> Result<meta_call::Kind> {
