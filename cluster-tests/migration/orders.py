@@ -154,6 +154,12 @@ async def counted(client, workflow_id, amounts):
             return (await handle.describe()).run_id != before
 
         await until(has_continued, "the next run")
+
+    async def is_resting():
+        return (await handle.describe()).history_length >= 4
+
+    # A run that continues as new within a second gets its first task only after a backoff.
+    await until(is_resting, "the last run's first task")
     return handle
 
 
