@@ -3,8 +3,6 @@
 import asyncio
 import os
 import sys
-import traceback
-from collections.abc import Awaitable
 from datetime import timedelta
 
 from temporalio import activity, workflow
@@ -22,6 +20,8 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Replayer, UnsandboxedWorkflowRunner, Worker
 
+from accounts import Account, fail, or_fail
+
 QUEUE = "python"
 ACCOUNTS = 3
 CLIENTS = 2
@@ -30,26 +30,6 @@ CREDITS_PER_RUN = 6
 TASK_TIMEOUT = timedelta(seconds=4)
 START = {"task_queue": QUEUE, "task_timeout": TASK_TIMEOUT}
 RETRY = RetryPolicy(initial_interval=timedelta(milliseconds=100))
-
-
-@workflow.defn
-class Account:
-    @workflow.init
-    def __init__(self, balance: int) -> None:
-        self.credits = [balance]
-
-    @workflow.run
-    async def run(self, balance: int) -> int:
-        await workflow.wait_condition(lambda: 0 in self.credits[1:] or len(self.credits) > CREDITS_PER_RUN)
-        return self.balance() if 0 in self.credits[1:] else workflow.continue_as_new(self.balance())
-
-    @workflow.signal
-    def credit(self, amount: int) -> None:
-        self.credits.append(amount)
-
-    @workflow.query
-    def balance(self) -> int:
-        return sum(self.credits)
 
 
 @workflow.defn
@@ -154,7 +134,7 @@ class Bank:
 
     async def open(self) -> None:
         for account in [*map(account_id, range(ACCOUNTS)), "python-payer"]:
-            await self.client.start_workflow(Account.run, 0, id=account, **START)
+            await self.client.start_workflow(Account.run, args=[0, CREDITS_PER_RUN], id=account, **START)
         await self.client.start_workflow(Ledger.run, id="python-ledger", **START)
         await self.client.start_workflow(Escrow.run, id="python-escrow", **START)
         action = ScheduleActionStartWorkflow(Fee.run, id="python-fee", **START)
@@ -230,18 +210,6 @@ async def send(workflow_id: str, signal: str, argument: object) -> None:
 
 def account_id(number: int) -> str:
     return f"python-account-{number % ACCOUNTS}"
-
-
-def fail(what: str) -> None:
-    print(f"FAILED: {what}", file=sys.stderr, flush=True)
-    os._exit(1)
-
-
-async def or_fail(work: Awaitable):
-    try:
-        return await work
-    except Exception:
-        fail(traceback.format_exc())
 
 
 async def main(address: str, namespace: str) -> None:

@@ -44,8 +44,8 @@ class Application:
 @asynccontextmanager
 async def application(log, *command):
     with log.open("w") as errors:
-        pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=errors)
+        pipe, env = asyncio.subprocess.PIPE, os.environ | {"PYTHONPATH": str(Path(__file__).parents[1] / "sdk/python")}
+        process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=errors, env=env)
     try:
         yield Application(process, log)
     finally:

@@ -29,6 +29,7 @@ from orders import QUEUE, SLOW_QUEUE, WORKFLOWS, Counter, Invoice, Nap, Order, P
 from orders import counted, events_of, first_task_end, resting_order, worker
 from proxy import proxy
 from servers import DEFAULT_SETTINGS, temporal_server, until
+from test_lifecycle import ran_every_second_once
 
 CUSTOMER = TypedSearchAttributes([SearchAttributePair(SearchAttributeKey.for_keyword("Customer"), "ada")])
 
@@ -97,10 +98,16 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
     await every_second(here, "tick")
     await every_second(here, "tock", jitter=timedelta(seconds=1))
     await every_second(here, "paused", paused=True, note="on hold")
-    before = {it.run_id: it.id async for it in here.list_workflows() if it.id[:4] not in ("tick", "tock")}
+    by_hand = ScheduleActionStartWorkflow(Part.run, id="task", task_queue="nobody")
+    await here.create_schedule("triggered", Schedule(by_hand, ScheduleSpec()))
+    # The second one waits for the first.
+    for moment in "2026-01-01T00:00:00.5Z", "2026-01-01T00:00:01.5Z":
+        trigger = {"scheduledTime": moment, "overlapPolicy": "SCHEDULE_OVERLAP_POLICY_BUFFER_ALL"}
+        cluster.rpc("PatchSchedule", namespace=name, scheduleId="triggered", patch={"triggerImmediately": trigger})
+    before = {it.run_id: it.id async for it in here.list_workflows() if it.id[:4] not in ("tick", "tock", "task")}
 
     status = await export(cluster, name, temporal, "--temporal-namespace", new_name)
-    assert (status["phase"], status["schedules_copied"]) == ("exported", 3)
+    assert (status["phase"], status["schedules_copied"]) == ("exported", 4)
     with pytest.raises(RPCError):
         await order.signal(Order.note, "too late")
 
@@ -148,6 +155,10 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
         assert times == [times[0] + timedelta(seconds=n) for n in range(len(times))]
         return times[0] < (await schedule.describe()).info.created_at < times[-1]
 
+    async def has_both_triggers():
+        return (await there.count_workflows("WorkflowId STARTS_WITH 'task-'")).count == 2
+
+    await until(has_both_triggers, "the buffered trigger to run")
     for schedule in map(there.get_schedule_handle, ("tick", "tock")):
         await until(has_every_time_once, "each scheduled time to run once")
         assert bool((await schedule.describe()).schedule.spec.jitter) == (schedule.id == "tock")
@@ -251,6 +262,34 @@ async def test_what_cannot_move_is_named_before_anything_waits(cluster, temporal
     cluster.rpc("StartActivityExecution", namespace=name, requestId="once", startToCloseTimeout="60s", **start)
     output = await export(cluster, name, temporal, succeeds=False)
     assert 'standalone activities or Nexus operations are open, for example in "lonely"' in output
+
+
+async def test_schedules_and_restores_wait_for_an_export(cluster, temporal, tmp_path):
+    name = cluster.create_namespace("orders")
+    here = await cluster.connect(name)
+    busy = await here.start_workflow(Part.run, id="busy", task_queue="busy", task_timeout=timedelta(minutes=2))
+    (tmp_path / "busy.json").write_text((await busy.fetch_history()).to_json())
+    poll = api.PollWorkflowTaskQueueRequest(namespace=name, task_queue=TaskQueue(name="busy"))
+    await here.workflow_service.poll_workflow_task_queue(poll)
+    await every_second(here, "tick")
+
+    def migration():
+        return cluster.rpc("ListMigrations", namespace=name).get("migrations", [{}])[0].get("migration", {})
+
+    exporting = asyncio.create_task(export(cluster, name, temporal, "--max-pause=2m", succeeds=False))
+    await until(lambda: migration().get("phase") == "PHASE_EXPORT_QUIESCING", "the pause")
+    restore = "restore", "history", "-n", name, "--workflow-id=other", tmp_path / "busy.json"
+    assert "is being migrated" in cluster.cli(*restore, succeeds=False)
+    # Three of the schedule's times pass. One action may have been on its way.
+    began = time.time()
+    await asyncio.sleep(3)
+    started = [it async for it in here.list_workflows() if it.start_time.timestamp() > began]
+    assert len(started) <= 1
+    await asyncio.to_thread(cluster.migrate, "abort", name)
+    await exporting
+
+    await ran_every_second_once(here, "tick")
+    await here.get_schedule_handle("tick").delete()
 
 
 @pytest.mark.full

@@ -58,9 +58,10 @@ async def begin(client, workflow_id, count=2):
 
 
 def every_second(name, state):
+    jitter = timedelta(seconds=1) if name.startswith("jittery") else None
     return Schedule(
         action=ScheduleActionStartWorkflow(Collect.run, 0, id=name, task_queue=QUEUE),
-        spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=timedelta(seconds=1))]),
+        spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=timedelta(seconds=1))], jitter=jitter),
         policy=SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL),
         state=state,
     )
@@ -198,6 +199,8 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
         "bare": ScheduleState(),
         "limited": ScheduleState(limited_actions=True, remaining_actions=1000),
         "paused": ScheduleState(note="off", paused=True),
+        "jittery": ScheduleState(note="mine"),
+        "jittery-limited": ScheduleState(limited_actions=True, remaining_actions=1000),
     }
     for name, state in states.items():
         await source.create_schedule(name, every_second(name, state))
@@ -214,6 +217,7 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
         described = await source.get_schedule_handle(name).describe()
         state = described.schedule.state
         assert (state.paused, state.note) == (before.paused, before.note)
+        assert described.schedule.spec.jitter == every_second(name, before).spec.jitter
         assert not before.limited_actions or state.remaining_actions + described.info.num_actions == 1000
     for name in states:
         await source.get_schedule_handle(name).delete()
@@ -232,6 +236,7 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
 async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster, temporal, namespace, migrate):
     source = await temporal.connect(namespace)
     await source.create_schedule("wordy", every_second("wordy", ScheduleState(note="n" * 990)))
+    await source.create_schedule("jittery", every_second("jittery", ScheduleState()))
     await migrate.start(rate=1000)
     await migrate.until(lambda status: "schedule wordy" in [it["subject"] for it in status["findings"]], "the finding")
     assert "Shorten them" in await migrate("cutover", *PATIENT, succeeds=False)
@@ -243,6 +248,8 @@ async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster,
     await client.get_schedule_handle("wordy").unpause(note="short")
     assert (await migrate("cutover", *PATIENT, "--watch=0s"))["findings"] == []
     await ran_every_second_once(client, "wordy")
+    await ran_every_second_once(client, "jittery")
+    await client.get_schedule_handle("jittery").pause()
     state = (await client.get_schedule_handle("wordy").describe()).schedule.state
     assert (state.paused, state.note) == (False, "short")
     assert (await source.get_schedule_handle("wordy").describe()).schedule.state.paused

@@ -235,11 +235,20 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
         json.dumps(events[::-1]),
     )
     files[0].write_text(f'{{"events": {short}}}')
+    assert '["order-late"]' in cluster.cli("restore", "history", "-n", name, files[0], origin, succeeds=False)
     assert restore(cluster, "history", name, *files, origin) == (2, 0)
     assert restore(cluster, "history", name, files[0], origin) == (0, 1)
     async with worker(client), worker(client, SLOW_QUEUE):
         await client.get_workflow_handle("order").signal(Order.ship)
         assert await client.get_workflow_handle("order").result() == ["early", "late", "packed"]
+
+    await delete(cluster, client, "order")
+    await delete(cluster, client, "order-late")
+    assert restore(cluster, "history", name, files[0], origin, "--allow-missing-children") == (1, 0)
+    async with worker(client):
+        await client.get_workflow_handle("order").signal(Order.ship)
+        with pytest.raises(WorkflowFailureError):
+            await client.get_workflow_handle("order").result()
 
 
 async def test_restored_runs_count_towards_workflow_limits(cluster, temporal, namespace, tmp_path):

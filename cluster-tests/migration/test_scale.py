@@ -107,7 +107,7 @@ async def measure(cluster, temporal, unrelated_pids):
     plan = json.loads(cluster.migrate("plan", namespace, address, "--rate=5000", "-o", "json", timeout=STEP_TIMEOUT))
     print(f"\n{RUNS} open workflows, with a load average of {os.getloadavg()[0]:.1f}")
 
-    # Temporal stands for another machine, so it gets only the processor time that our nodes leave.
+    # Temporal stands for another machine, so it gets only the CPU time that our nodes leave.
     for pid in set(cpu_seconds()) - ours - unrelated_pids:
         for thread in Path(f"/proc/{pid}/task").glob("*"):
             with suppress(OSError):

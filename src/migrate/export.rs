@@ -27,8 +27,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_engine::metadata::Meta;
-use bristlecone_engine::routing::{HistoryClient, NamespaceData, VisibilityClient};
+use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
@@ -39,7 +38,7 @@ use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus::Running;
 use bristlecone_query::{Check, Filter, Value};
 use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Clock, interval};
+use futures::FutureExt;
 use futures::future::try_join;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -48,13 +47,13 @@ use tonic::Status;
 
 pub use self::target::prepare;
 use self::target::{Stage, Target};
-use crate::job::Context;
+use crate::job::{Context, RETRY_PAUSE};
 use crate::rename::Rename;
-use crate::temporal::{self, Client, Dialer};
+use crate::temporal::{self, Client};
+use crate::throttled::{Throttled, User};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Copying while live ends with the first round that has at most this many runs.
 const CAUGHT_UP_RUNS: usize = 100;
@@ -64,16 +63,6 @@ const RUN_TIME_MIN: Duration = Duration::from_micros(4_000_000 / 2_400);
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long the deletion of a failed copy is tried.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// What the job needs of the node.
-struct ExportJob {
-    meta: Meta,
-    data: Arc<NamespaceData>,
-    history: HistoryClient,
-    visibility: Arc<VisibilityClient>,
-    dialer: Arc<dyn Dialer>,
-    clock: Arc<dyn Clock>,
-}
 
 /// Why a step has failed.
 #[derive(Debug)]
@@ -88,7 +77,7 @@ type Result<T> = std::result::Result<T, Error>;
 
 /// One leader's work on one export.
 struct Export<'a> {
-    job: &'a ExportJob,
+    ctx: &'a Context,
     id: &'a str,
     attempt: u64,
     target: Target,
@@ -113,58 +102,39 @@ struct State {
 }
 
 /// Exports namespaces, one at a time, until the node stops.
-pub async fn run(context: Context) {
-    let Context { meta, data, history, visibility, dialer, clock, .. } = context;
-    ExportJob { meta, data, history, visibility, dialer, clock }.run().await;
+pub async fn run(ctx: Context) {
+    let essence = |id: &str, it: &Migration| {
+        (id.to_owned(), it.attempt, it.endpoint.clone(), it.options, it.phase() == Phase::ExportUndoing)
+    };
+    loop {
+        let (namespace, migration) = ctx.wait_for(|view| current(view?)).await;
+        let begun = Some(essence(&namespace.id, &migration));
+        let is_superseded = |view: Option<&MetaView>| {
+            (view.and_then(current).map(|(namespace, it)| essence(&namespace.id, &it)) != begun).then_some(())
+        };
+        tokio::select! {
+            biased;
+            () = ctx.wait_for(is_superseded) => {}
+            () = ctx.export(&namespace, &migration).then(|()| sleep(RETRY_PAUSE)) => {}
+        }
+    }
 }
 
-impl ExportJob {
-    async fn run(self) {
-        let mut ticker = interval(RETRY_PAUSE);
-        loop {
-            ticker.tick().await;
-            let Some((namespace, migration)) = self.current() else { continue };
-            let is_same = |(now, its): &(Namespace, Migration)| {
-                let is_undoing = |migration: &Migration| migration.phase() == Phase::ExportUndoing;
-                (&now.id, its.attempt, &its.endpoint, its.options, is_undoing(its))
-                    == (
-                        &namespace.id,
-                        migration.attempt,
-                        &migration.endpoint,
-                        migration.options,
-                        is_undoing(&migration),
-                    )
-            };
-            let superseded = async {
-                while self.current().as_ref().is_some_and(is_same) {
-                    sleep(RETRY_PAUSE).await;
-                }
-            };
-            tokio::select! {
-                biased;
-                () = self.work_on(&namespace, &migration) => {}
-                () = superseded => {}
-            }
-        }
-    }
+/// Returns the export to work on. Those that delay applications come first.
+fn current(view: &MetaView) -> Option<(Namespace, Migration)> {
+    let records = view.namespaces().map(|entry| &entry.record);
+    let unfinished = records.filter(|record| is_unfinished(record.migration_phase()));
+    let namespace = unfinished.max_by_key(|record| record.migration_phase().pauses_activities())?;
+    Some((namespace.clone(), namespace.migration.as_deref()?.clone()))
+}
 
-    /// Returns the export that this node must work on. Those that delay applications come first.
-    fn current(&self) -> Option<(Namespace, Migration)> {
-        let view = self.meta.view();
-        if !self.meta.group().leadership().borrow().is_local || view.is_held() {
-            return None;
-        }
-        let records = view.namespaces().map(|entry| &entry.record);
-        let unfinished = records.filter(|record| is_unfinished(record.migration_phase()));
-        let namespace = unfinished.max_by_key(|record| record.migration_phase().pauses_activities())?;
-        Some((namespace.clone(), namespace.migration.as_deref()?.clone()))
-    }
-
-    async fn work_on(&self, namespace: &Namespace, migration: &Migration) {
+impl Context {
+    async fn export(&self, namespace: &Namespace, migration: &Migration) {
         let (id, attempt) = (namespace.id.as_str(), migration.attempt);
         let connection = self.dialer.dial(&migration.endpoint.clone().unwrap_or_default());
         let target = connection.map(|connection| {
-            Target::new(Client::new(connection, &migration.remote_namespace), id, migration.options.unwrap_or_default())
+            let (rate, user) = (migration.options.unwrap_or_default().rate, User::Job(self.meta.clone(), id.into()));
+            Target::new(Client::new(Arc::new(Throttled::new(connection, rate, user)), &migration.remote_namespace), id)
         });
         if migration.phase() == Phase::ExportUndoing {
             return self.undo(namespace, migration, target.ok()).await;
@@ -179,7 +149,7 @@ impl ExportJob {
             Err(status) => status.message().to_owned(),
             Ok(target) => {
                 let (large_copies, state) = (Semaphore::new(runs::LARGE_COPIES), Mutex::default());
-                let export = Export { job: self, id, attempt, target, rename, large_copies, state };
+                let export = Export { ctx: self, id, attempt, target, rename, large_copies, state };
                 let outcome = tokio::select! {
                     biased;
                     outcome = export.drive() => outcome,
@@ -191,7 +161,7 @@ impl ExportJob {
         };
         tracing::warn!(namespace = namespace.name, failure, "the export has failed");
         // Applications may be waiting, and a new attempt would not know the reason.
-        while let Some((_, now)) = self.current().filter(|(_, now)| now.phase().is_exporting())
+        while let Some((_, now)) = current(&self.meta.view()).filter(|(_, now)| now.phase().is_exporting())
             && self.advance(id, attempt, now.phase(), Phase::ExportUndoing, &failure).await.is_err()
         {
             sleep(RETRY_PAUSE).await;
@@ -248,7 +218,6 @@ impl Export<'_> {
             if !phase.is_exporting() {
                 return Ok(());
             }
-            self.target.set_paced(phase == Phase::ExportCopying);
             let step = if phase == Phase::ExportCopying {
                 self.copy_while_live(options).await
             } else if phase == Phase::ExportDraining {
@@ -265,7 +234,7 @@ impl Export<'_> {
                 Ok(next) if next == phase => sleep(DRAIN_CHECK_INTERVAL).await,
                 Ok(next) => {
                     self.report().await;
-                    if self.job.advance(self.id, self.attempt, phase, next, "").await.is_err() {
+                    if self.ctx.advance(self.id, self.attempt, phase, next, "").await.is_err() {
                         sleep(RETRY_PAUSE).await;
                     }
                 }
@@ -287,7 +256,7 @@ impl Export<'_> {
         self.retry(|| self.check_system_worker()).await?;
         loop {
             self.copy_settings().await?;
-            let total = self.job.visibility.count(self.id, &all, deadline()).await?.count;
+            let total = self.ctx.visibility.count(self.id, &all, deadline()).await?.count;
             self.state.lock().progress.runs_total = total.unsigned_abs();
             if self.copy_closed_runs(CAUGHT_UP_RUNS).await? {
                 break;
@@ -317,7 +286,7 @@ impl Export<'_> {
     /// Fails if the open runs do not fit into the pause when each adds `run_time` to it.
     async fn check_speed(&self, run_time: Duration, options: Options) -> Result<()> {
         let open = Filter::all_of(Vec::new()).and("ExecutionStatus", Check::Equal(Value::Status(Running)));
-        let count = self.job.visibility.count(self.id, &open, deadline()).await?.count;
+        let count = self.ctx.visibility.count(self.id, &open, deadline()).await?.count;
         let shortest = run_time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
         if shortest > pause_max(options) {
             return Err(Error::Fatal(format!(
@@ -350,7 +319,7 @@ impl Export<'_> {
     /// Does the work of a phase in which applications wait. Returns the next phase.
     async fn pause(&self, phase: Phase, options: Options) -> Result<Phase> {
         if phase == Phase::ExportHeld {
-            self.job.data.fence_shards(self.id, deadline()).await?;
+            self.ctx.data.fence_shards(self.id, deadline()).await?;
         }
         let found = self.obstacles().await?;
         obstacles::refuse_lasting(&found)?;
@@ -387,11 +356,11 @@ impl Export<'_> {
     }
 
     async fn obstacles(&self) -> Result<Vec<obstacles::Obstacle>> {
-        Ok(self.job.data.scan_runs(self.id, Part::Obstacles, &BTreeMap::new(), deadline()).await?.obstacles)
+        Ok(self.ctx.data.scan_runs(self.id, Part::Obstacles, &BTreeMap::new(), deadline()).await?.obstacles)
     }
 
     fn namespace(&self) -> Result<Namespace> {
-        let view = self.job.meta.view();
+        let view = self.ctx.meta.view();
         let entry = view.namespace_by_id(self.id).ok_or_else(|| Error::Fatal("the namespace was deleted".into()))?;
         Ok(entry.record.clone())
     }
@@ -400,7 +369,7 @@ impl Export<'_> {
     fn end_of(&self, migration: &Migration, limit: Option<prost_types::Duration>) -> Instant {
         let limit = duration_nanos(limit.as_ref());
         let end = migration.changed.as_ref().map_or(0, nanos).saturating_add(limit);
-        let left = end.saturating_sub(self.job.clock.wall()).min(limit);
+        let left = end.saturating_sub(self.ctx.clock.wall()).min(limit);
         Instant::now() + Duration::from_nanos(u64::try_from(left).unwrap_or(0))
     }
 
@@ -450,12 +419,12 @@ impl Export<'_> {
         let report = {
             let state = self.state.lock();
             let notes = state.notes.iter().map(|(subject, (message, count))| {
-                self.job.finding(finding::Kind::Note, format!("{subject} ({count})"), (*message).to_owned())
+                self.ctx.finding(finding::Kind::Note, format!("{subject} ({count})"), (*message).to_owned())
             });
-            let waiting = state.waits_for.clone().map(|it| self.job.finding(finding::Kind::Note, "waiting".into(), it));
+            let waiting = state.waits_for.clone().map(|it| self.ctx.finding(finding::Kind::Note, "waiting".into(), it));
             Report { progress: Some(state.progress.clone()), findings: waiting.into_iter().chain(notes).collect() }
         };
-        drop(self.job.meta.change_migration(self.id, self.attempt, Kind::Report(report), deadline()).await);
+        drop(self.ctx.meta.change_migration(self.id, self.attempt, Kind::Report(report), deadline()).await);
     }
 }
 

@@ -11,3 +11,4 @@ mod rename;
 pub mod restore;
 pub mod source;
 pub mod temporal;
+mod throttled;

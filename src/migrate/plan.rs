@@ -5,8 +5,6 @@
 //! it refuses the same things. The state of every open run is read. Unless the survey is thorough, closed runs and
 //! histories are only sampled.
 
-mod paced;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +15,9 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use tonic::Code;
 
-use self::paced::Paced;
 use crate::source::{self, Error, Listed, Listing, Result, Run, Source, warning};
 use crate::temporal::{Client, Temporal};
+use crate::throttled::{Throttled, User};
 
 /// The most runs or schedules that are read at a time, here and, for the estimate, in a cutover.
 const READS_MAX: u32 = 8;
@@ -109,8 +107,8 @@ struct Survey<'a> {
 /// # Errors
 /// A call failed for good, or the namespace as a whole cannot be read.
 pub async fn survey(connection: Arc<dyn Temporal>, options: &Options, report: impl Fn(&Plan)) -> Result<Plan> {
-    let paced = Arc::new(Paced::new(connection, options.rate));
-    let client = Client::new(Arc::clone(&paced) as Arc<dyn Temporal>, &options.namespace);
+    let throttled = Arc::new(Throttled::new(connection, options.rate, User::Survey));
+    let client = Client::new(Arc::clone(&throttled) as Arc<dyn Temporal>, &options.namespace);
     let source = Source::open(client.clone(), options.public_only).await?;
     let plan = Plan {
         version: source.version().to_owned(),
@@ -122,7 +120,7 @@ pub async fn survey(connection: Arc<dyn Temporal>, options: &Options, report: im
     let mut survey = Survey { source, options, plan };
     survey.read_runs(Listing::Open, &report).await?;
     survey.read_runs(Listing::Closed, &report).await?;
-    let run_call = paced.take_usage().mean();
+    let run_call = throttled.mean_call_time();
     survey.read_schedules().await?;
     survey.plan.deployments = survey.source.read_deployments().await?.len();
     survey.plan.task_queue_configs = survey.source.count_queue_configs().await?;

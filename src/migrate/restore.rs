@@ -5,7 +5,7 @@
 //! run that cannot be restored is reported, and does not stop the others.
 //!
 //! A restored parent asks its children for their outcomes, and takes a missing child for failed. So closed runs are
-//! restored first, and then open ones, the youngest first.
+//! restored first, and then open ones, the youngest first. A parent that still lacks a child is refused.
 
 mod archive;
 mod backup;
@@ -25,7 +25,11 @@ use bristlecone_proto::admin::{
 };
 use bristlecone_proto::entity::{Import, ImportRun, RunState, import};
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_storage::runtime::Entropy;
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
@@ -35,7 +39,7 @@ use tonic::{Code, Response, Status};
 pub use self::backup::Selection;
 pub use self::json::JsonRun;
 use crate::rename::Rename;
-use crate::temporal::is_transient;
+use crate::temporal::{RESPONSE_BYTES_MAX, is_transient};
 
 /// A request gets no further batch at this size.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -72,8 +76,10 @@ pub struct Origin<'a> {
 /// Restores into one namespace.
 pub struct Restorer<'a> {
     admin: AdminServiceClient<ApiChannel>,
+    workflows: WorkflowServiceClient<ApiChannel>,
     rename: Rename,
     is_held: bool,
+    needs_children: bool,
     entropy: Arc<dyn Entropy>,
     observer: Observer<'a>,
 }
@@ -96,6 +102,8 @@ struct Upload<'a> {
     next_event_id: i64,
     /// The events of earlier chunks that begin requests to other workflows which have no answer yet.
     pending: Vec<HistoryEvent>,
+    /// The namespaces and workflow ids of the children that the run waits for, by the ids of their first events.
+    children: BTreeMap<i64, (String, String)>,
 }
 
 impl<'a> Restorer<'a> {
@@ -104,12 +112,14 @@ impl<'a> Restorer<'a> {
     /// # Errors
     /// The call failed, or the namespace does not exist or accepts no restores.
     pub async fn open(
-        admin: AdminServiceClient<ApiChannel>,
+        channel: ApiChannel,
         name: &str,
         origin: Origin<'_>,
         entropy: Arc<dyn Entropy>,
         observer: Observer<'a>,
     ) -> Result<Self, Status> {
+        let admin = AdminServiceClient::new(channel.clone());
+        let workflows = WorkflowServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let request = RecreateNamespaceRequest {
             namespace: name.to_owned(),
             settings: origin.settings.map(|(settings, _)| Namespace { migration: None, ..settings.clone() }),
@@ -119,7 +129,13 @@ impl<'a> Restorer<'a> {
         let RecreateNamespaceResponse { namespace_id: to_id, is_held } =
             retry(async || admin.clone().recreate_namespace(request.clone()).await).await?;
         let rename = Rename { from_name: origin.name.into(), from_id: origin.id.into(), to_name: name.into(), to_id };
-        Ok(Self { admin, rename, is_held, entropy, observer })
+        // Nothing runs in a held namespace, so its runs are restored in any order.
+        Ok(Self { admin, workflows, rename, is_held, needs_children: !is_held, entropy, observer })
+    }
+
+    /// Restores open runs even if their open children do not exist.
+    pub fn allow_missing_children(&mut self) {
+        self.needs_children = false;
     }
 
     /// Returns whether the namespace was created for a restore, and waits for [`Restorer::finish`].
@@ -162,7 +178,7 @@ impl<'a> Restorer<'a> {
             }
             anyhow::Ok(())
         };
-        let restores = stream::iter(by_workflow).map(|runs| restore(runs));
+        let restores = stream::iter(by_workflow).map(&restore);
         restores.buffer_unordered(CONCURRENT_WORKFLOWS).try_collect().await
     }
 
@@ -175,6 +191,7 @@ impl<'a> Restorer<'a> {
             chunk_bytes: 0,
             next_event_id: 1,
             pending: Vec::new(),
+            children: BTreeMap::new(),
         }
     }
 
@@ -193,6 +210,18 @@ impl<'a> Restorer<'a> {
         Ok(())
     }
 
+    /// Returns whether a run exists. An empty namespace is the destination, and an empty run id the current run.
+    async fn exists(&self, namespace: &str, workflow_id: &str, run_id: &str) -> Result<bool, Stop> {
+        let request = DescribeWorkflowExecutionRequest {
+            namespace: if namespace.is_empty() { &self.rename.to_name } else { namespace }.to_owned(),
+            execution: Some(WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() }),
+        };
+        match retry(async || self.workflows.clone().describe_workflow_execution(request.clone()).await).await {
+            Err(status) if status.code() == Code::NotFound => Ok(false),
+            described => Ok(described.map(|_| true)?),
+        }
+    }
+
     async fn send(&self, encoded_id: String, id: u64, kind: import::Kind) -> Result<RestoreEntityResponse, Stop> {
         let request = RestoreEntityRequest {
             namespace: self.rename.to_name.clone(),
@@ -200,15 +229,18 @@ impl<'a> Restorer<'a> {
             encoded_id,
             import: Some(Import { id, kind: Some(kind), ..Import::default() }),
         };
-        match retry(async || self.admin.clone().restore_entity(request.clone()).await).await {
-            Ok(response) if response.existed => Err(Stop::Existed),
-            Ok(response) => Ok(response),
-            Err(status) => Err(match status.code() {
-                Code::InvalidArgument | Code::AlreadyExists | Code::FailedPrecondition => {
-                    Stop::Failed(status.message().to_owned())
-                }
-                _ => Stop::Fatal(anyhow!("{}; run the command again to continue", status.message())),
-            }),
+        let response = retry(async || self.admin.clone().restore_entity(request.clone()).await).await?;
+        if response.existed { Err(Stop::Existed) } else { Ok(response) }
+    }
+}
+
+impl From<Status> for Stop {
+    fn from(status: Status) -> Self {
+        match status.code() {
+            Code::InvalidArgument | Code::AlreadyExists | Code::FailedPrecondition => {
+                Self::Failed(status.message().to_owned())
+            }
+            _ => Self::Fatal(anyhow!("{}; run the command again to continue", status.message())),
         }
     }
 }
@@ -225,7 +257,7 @@ impl Upload<'_> {
             self.pending.retain(|event| ids.binary_search(&event.event_id).is_ok());
             self.chunk_bytes = 0;
         }
-        batch.events.iter_mut().for_each(|event| self.restorer.rename.apply(event));
+        batch.events.iter_mut().for_each(|event| self.follow(event));
         self.next_event_id += batch.events.len() as i64;
         self.chunk_bytes += bytes;
         self.chunk.batches.push(batch);
@@ -244,7 +276,8 @@ impl Upload<'_> {
     }
 
     async fn finish(&mut self, mut state: RunState) -> Result<(), Stop> {
-        state.buffered_events.iter_mut().for_each(|event| self.restorer.rename.apply(event));
+        state.buffered_events.iter_mut().for_each(|event| self.follow(event));
+        self.check_children().await?;
         let last = ImportRun {
             run_id: self.chunk.run_id.clone(),
             batches: std::mem::take(&mut self.chunk.batches),
@@ -252,6 +285,48 @@ impl Upload<'_> {
             pending_events: std::mem::take(&mut self.pending),
         };
         self.send(last).await.map(drop)
+    }
+
+    /// Renames the namespace in an event, and notes which children the run waits for after it.
+    fn follow(&mut self, event: &mut HistoryEvent) {
+        self.restorer.rename.apply(event);
+        let Some(attributes) = &event.attributes else { return };
+        let ended = match attributes {
+            A::ChildWorkflowExecutionStartedEventAttributes(it) => {
+                let workflow_id = it.workflow_execution.clone().unwrap_or_default().workflow_id;
+                self.children.insert(it.initiated_event_id, (it.namespace.clone(), workflow_id));
+                return;
+            }
+            A::ChildWorkflowExecutionCompletedEventAttributes(it) => it.initiated_event_id,
+            A::ChildWorkflowExecutionFailedEventAttributes(it) => it.initiated_event_id,
+            A::ChildWorkflowExecutionCanceledEventAttributes(it) => it.initiated_event_id,
+            A::ChildWorkflowExecutionTimedOutEventAttributes(it) => it.initiated_event_id,
+            A::ChildWorkflowExecutionTerminatedEventAttributes(it) => it.initiated_event_id,
+            A::WorkflowExecutionCompletedEventAttributes(_)
+            | A::WorkflowExecutionFailedEventAttributes(_)
+            | A::WorkflowExecutionCanceledEventAttributes(_)
+            | A::WorkflowExecutionTimedOutEventAttributes(_)
+            | A::WorkflowExecutionTerminatedEventAttributes(_)
+            | A::WorkflowExecutionContinuedAsNewEventAttributes(_) => return self.children.clear(),
+            _ => return,
+        };
+        self.children.remove(&ended);
+    }
+
+    async fn check_children(&self) -> Result<(), Stop> {
+        let mut missing = Vec::new();
+        for (namespace, workflow_id) in self.children.values().filter(|_| self.restorer.needs_children) {
+            if !self.restorer.exists(namespace, workflow_id, "").await? {
+                missing.push(workflow_id);
+            }
+        }
+        if missing.is_empty() || self.restorer.exists("", self.workflow_id, &self.chunk.run_id).await? {
+            return Ok(());
+        }
+        Err(Stop::Failed(format!(
+            "it waits for the children {missing:?}, which do not exist; restore them too, or pass \
+             --allow-missing-children to let it take them for failed"
+        )))
     }
 
     /// Deletes what has been staged. If this fails, the cluster does so after a while.

@@ -3,14 +3,14 @@
 import asyncio
 import os
 import sys
-import traceback
-from collections.abc import Awaitable
-from datetime import datetime, timedelta, timezone
+from datetime import timedelta
 
 from temporalio import activity, workflow
 from temporalio.client import Client
 from temporalio.envconfig import ClientConfig
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+from accounts import Account, fail, or_fail
 
 QUEUE = "soak-python"
 ACCOUNTS = 4
@@ -18,26 +18,6 @@ CLIENTS = 3
 CREDITS_PER_RUN = 25
 
 attempts: set[tuple[str, int]] = set()
-
-
-@workflow.defn
-class Account:
-    @workflow.init
-    def __init__(self, balance: int) -> None:
-        self.credits = [balance]
-
-    @workflow.run
-    async def run(self, balance: int) -> int:
-        await workflow.wait_condition(lambda: 0 in self.credits[1:] or len(self.credits) > CREDITS_PER_RUN)
-        return self.balance() if 0 in self.credits[1:] else workflow.continue_as_new(self.balance())
-
-    @workflow.signal
-    def credit(self, amount: int) -> None:
-        self.credits.append(amount)
-
-    @workflow.query
-    def balance(self) -> int:
-        return sum(self.credits)
 
 
 @workflow.defn
@@ -124,25 +104,13 @@ def account_id(number: int) -> str:
     return f"python-account-{number % ACCOUNTS}"
 
 
-def fail(what: str) -> None:
-    print(f"{what}\n{datetime.now(timezone.utc):%T.%f} FAILED", file=sys.stderr, flush=True)
-    os._exit(1)
-
-
-async def or_fail(work: Awaitable):
-    try:
-        return await work
-    except Exception:
-        fail(traceback.format_exc())
-
-
 async def main(address: str, earlier: int) -> None:
     options = ClientConfig.load_client_connect_config(disable_file=True) | {"target_host": address}
     client = await Client.connect(**options)
     workflows, runner = [Account, Transfer, Deposit], UnsandboxedWorkflowRunner()
     async with Worker(client, task_queue=QUEUE, workflows=workflows, activities=[withdraw], workflow_runner=runner):
         for number in range(0 if earlier else ACCOUNTS):
-            await client.start_workflow(Account.run, 0, id=account_id(number), task_queue=QUEUE)
+            await client.start_workflow(Account.run, args=[0, CREDITS_PER_RUN], id=account_id(number), task_queue=QUEUE)
         bank = Bank(client, earlier)
         while command := (await asyncio.to_thread(sys.stdin.readline)).strip():
             await or_fail(getattr(bank, command)())

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use bristlecone_backup::format_time;
 use bristlecone_base::stdio;
-use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos};
+use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos};
 use bristlecone_proto::migration::finding::Kind;
 use bristlecone_proto::migration::{
     Cutover, Finding, ListMigrationsRequest, Migration, MigrationStatus, Phase, Verification,
@@ -141,7 +142,7 @@ fn to_text(status: &MigrationStatus) -> String {
 
 fn describe_verification(verification: &Verification) -> String {
     let Verification { finished, runs_equal, runs_behind, runs_different, failure, .. } = verification;
-    match finished {
+    match finished.as_ref().map(nanos).map(format_time) {
         None => "running".into(),
         Some(_) if !failure.is_empty() => format!("failed: {failure}"),
         Some(time) => format!("{runs_equal} equal, {runs_behind} behind, {runs_different} different, at {time}"),
@@ -149,7 +150,7 @@ fn describe_verification(verification: &Verification) -> String {
 }
 
 fn describe_cutover(cutover: &Cutover) -> String {
-    match cutover.finished {
+    match cutover.finished.as_ref().map(nanos).map(format_time) {
         None => "running".into(),
         Some(_) if !cutover.failure.is_empty() => format!("given up: {}", cutover.failure),
         Some(time) => format!("done at {time}; writes waited for {} ms", pause_ms(cutover)),

@@ -2,22 +2,24 @@
 
 use anyhow::ensure;
 use bristlecone_migrate::restore::{Observer, Origin};
+use clap::ArgGroup;
 
 use super::Destination;
 use crate::archive::source::{RUNS_MAX, Source};
 
 #[derive(Debug, clap::Args)]
+#[command(group(ArgGroup::new("selection").required(true)))]
 pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// Restore all runs of this workflow.
-    #[arg(long, short, value_name = "ID", required_unless_present = "query", conflicts_with = "query")]
+    #[arg(long, short, value_name = "ID", group = "selection")]
     workflow_id: Option<String>,
     /// Restore only this run of the workflow.
     #[arg(long, short, value_name = "ID", requires = "workflow_id", conflicts_with = "query")]
     run_id: Option<String>,
     /// Restore the runs that match this visibility query. An empty query matches all but batch jobs.
-    #[arg(long, short, value_name = "QUERY")]
+    #[arg(long, short, value_name = "QUERY", group = "selection")]
     query: Option<String>,
     #[command(flatten)]
     pub(super) destination: Destination,

@@ -58,6 +58,9 @@ struct Destination {
     /// The namespace that the runs come from, if it is not the one to restore into.
     #[arg(long, value_name = "NAME")]
     source_namespace: Option<String>,
+    /// Restore an open run even if a child that it waits for does not exist. It then takes that child for failed.
+    #[arg(long)]
+    allow_missing_children: bool,
     #[command(flatten)]
     scope: Scope,
 }
@@ -96,8 +99,13 @@ impl Destination {
     }
 
     async fn open<'a>(&self, origin: Origin<'_>, observer: Observer<'a>) -> anyhow::Result<Restorer<'a>> {
-        let (admin, name) = (self.scope.target.connect(CALL_TIMEOUT).await?, self.scope.namespace()?);
-        Restorer::open(admin, &name, origin, Arc::new(SystemEntropy), observer).await.map_err(rpc_error)
+        let (channel, name) = (self.scope.target.channel(CALL_TIMEOUT).await?, self.scope.namespace()?);
+        let opened = Restorer::open(channel, &name, origin, Arc::new(SystemEntropy), observer).await;
+        let mut restorer = opened.map_err(rpc_error)?;
+        if self.allow_missing_children {
+            restorer.allow_missing_children();
+        }
+        Ok(restorer)
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
             let before = view.namespace_by_id(&namespace.id).map_or(0, |known| known.record.encoded_len());
             let is_deleted = matches!(namespace.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted);
             // A migration must be able to end. Its own record has limits.
-            let of_migration = |it: &Namespace| it.migration.as_ref().map_or(0, |it| it.encoded_len());
+            let of_migration = |it: &Namespace| it.migration.as_ref().map_or(0, Message::encoded_len);
             let migration_before = view.namespace_by_id(&namespace.id).map_or(0, |known| of_migration(&known.record));
             let before = before + of_migration(namespace).saturating_sub(migration_before);
             let before = before + if namespace.migration.is_some() { LENGTH_BYTES } else { 0 };

@@ -1,10 +1,11 @@
-//! Sends imports and marks to their entities (`src/machine/import.rs`).
+//! Sends copies and marks to their entities (`src/machine/import.rs`).
 //!
 //! # Contract
 //! A run of any size is sent in chunks, of which one is in memory at a time. An interrupted copy keeps what it has
-//! sent, and [`Router::inspect_import`] tells the next copier where to continue. A failed restore leaves nothing.
+//! sent, and [`Router::inspect_import`] tells the next copier where to continue.
+//!
+//! A `mark` is the counter of the entity's mark from before the source was read, or 0 if it was not read.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_machine::reply::{self, code};
@@ -27,33 +28,18 @@ const CHUNK_EVENTS: usize = 2_048;
 const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// What an import is for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ImportMode {
-    /// Brings back something that is gone, and never overwrites anything.
-    Restore,
-    /// Updates the copy of what a migration's source owns.
-    Copy {
-        /// The counter of the entity's mark from before the source was read, or 0 if it was not read.
-        mark: u64,
-    },
-}
-
 /// An import of one run, which takes its history batch by batch.
 #[derive(Debug)]
 pub struct RunImport {
     router: Router,
     entity: EntityId,
-    /// The fields that all of its inputs share.
-    import: Import,
+    mark: u64,
     run_id: String,
     chunk: Vec<History>,
     chunk_bytes: usize,
     chunk_events: usize,
     last_event_id: Option<i64>,
     has_sent: bool,
-    /// The events of earlier chunks whose requests a restore may have to send again, by id.
-    unanswered: BTreeMap<i64, HistoryEvent>,
 }
 
 impl Router {
@@ -83,31 +69,18 @@ impl Router {
         Ok(*self.call(entity, InspectImport { run_id: run_id.into() }, deadline).await?)
     }
 
-    /// Imports a run whose events are in memory.
-    ///
-    /// # Errors
-    /// As [`RunImport::finish`].
-    pub async fn import_run(&self, entity: &EntityId, mode: ImportMode, run: ImportRun) -> Result<ImportProgress> {
-        let mut import = self.begin_import(entity, &run.run_id, mode);
-        for batch in run.batches {
-            import.push(batch).await?;
-        }
-        import.finish(run.state.unwrap_or_default()).await
-    }
-
-    /// Begins to import a run. A copy needs only the events that [`Router::inspect_import`] reports as missing.
-    pub fn begin_import(&self, entity: &EntityId, run_id: &str, mode: ImportMode) -> RunImport {
+    /// Begins to copy a run. It needs only the events that [`Router::inspect_import`] reports as missing.
+    pub fn begin_import(&self, entity: &EntityId, run_id: &str, mark: u64) -> RunImport {
         RunImport {
             router: self.clone(),
             entity: entity.clone(),
-            import: self.new_import(mode),
+            mark,
             run_id: run_id.into(),
             chunk: Vec::new(),
             chunk_bytes: 0,
             chunk_events: 0,
             last_event_id: None,
             has_sent: false,
-            unanswered: BTreeMap::new(),
         }
     }
 
@@ -115,30 +88,20 @@ impl Router {
     ///
     /// # Errors
     /// As [`RunImport::finish`].
-    pub async fn import_schedule(&self, entity: &EntityId, mode: ImportMode, schedule: ImportSchedule) -> Result<()> {
-        self.send_import(entity, &self.new_import(mode), Kind::Schedule(schedule.into())).await.map(drop)
+    pub async fn import_schedule(&self, entity: &EntityId, mark: u64, schedule: ImportSchedule) -> Result<()> {
+        self.send_import(entity, mark, Kind::Schedule(schedule.into())).await.map(drop)
     }
 
-    /// Deletes the copy of a run, or of the entity's schedule, if there is one. Nobody is notified. `mark` is as in
-    /// [`ImportMode::Copy`].
+    /// Deletes the copy of a run, or of the entity's schedule, if there is one. Nobody is notified.
     ///
     /// # Errors
     /// As [`RunImport::finish`].
     pub async fn remove_copy(&self, entity: &EntityId, run_id: &str, mark: u64) -> Result<()> {
-        let import = self.new_import(ImportMode::Copy { mark });
-        self.send_import(entity, &import, Kind::Remove(run_id.into())).await.map(drop)
+        self.send_import(entity, mark, Kind::Remove(run_id.into())).await.map(drop)
     }
 
-    fn new_import(&self, mode: ImportMode) -> Import {
-        match mode {
-            ImportMode::Restore => Import { id: self.unique_number(), is_copy: false, mark: 0, kind: None },
-            // Copies need not be told apart.
-            ImportMode::Copy { mark } => Import { id: 1, is_copy: true, mark, kind: None },
-        }
-    }
-
-    async fn send_import(&self, entity: &EntityId, shared: &Import, kind: Kind) -> Result<ImportProgress> {
-        let (import, deadline) = (Import { kind: Some(kind), ..shared.clone() }, Instant::now() + INPUT_TIMEOUT);
+    async fn send_import(&self, entity: &EntityId, mark: u64, kind: Kind) -> Result<ImportProgress> {
+        let (import, deadline) = (copy(mark, kind), Instant::now() + INPUT_TIMEOUT);
         loop {
             match self.call(entity, import.clone(), deadline).await {
                 Err(rejection)
@@ -184,7 +147,7 @@ impl RunImport {
     ///
     /// # Errors
     /// - `INVALID_ARGUMENT`: the history or the state is invalid.
-    /// - `ALREADY_EXISTS`: a restore would overwrite a run or a schedule, or open a second run.
+    /// - `ALREADY_EXISTS`: another workflow or namespace has the run id.
     /// - `FAILED_PRECONDITION`: the namespace's phase or one of its limits does not allow the import.
     /// - `ABORTED`: the copy is outdated or out of order, so the source must be read again.
     /// - Those of [`Router::call`], after 30 seconds of retries.
@@ -195,36 +158,21 @@ impl RunImport {
         self.send(Some(state)).await
     }
 
-    /// Gives the import up, and deletes what it has staged.
-    pub async fn abandon(self) {
-        self.discard().await;
-    }
-
     async fn send(&mut self, state: Option<RunState>) -> Result<ImportProgress> {
         let batches = std::mem::take(&mut self.chunk);
         (self.chunk_bytes, self.chunk_events) = (0, 0);
-        let pending_events = match state {
-            Some(_) => std::mem::take(&mut self.unanswered).into_values().collect(),
-            None => Vec::new(),
-        };
-        if state.is_none() && !self.import.is_copy {
-            let requests = batches.iter().flat_map(|batch| &batch.events).filter(|event| sends_request(event));
-            self.unanswered.extend(requests.map(|event| (event.event_id, event.clone())));
-        }
         self.has_sent |= state.is_none();
-        let part = ImportRun { run_id: self.run_id.clone(), batches, state, pending_events };
-        let outcome = self.router.send_import(&self.entity, &self.import, Kind::Run(part.into())).await;
-        match &outcome {
-            Ok(progress) => self.unanswered.retain(|id, _| progress.pending_event_ids.binary_search(id).is_ok()),
-            Err(rejection) if self.import.is_copy && rejection.code != code::INVALID_ARGUMENT => {}
-            Err(_) => self.discard().await,
+        let part = ImportRun { run_id: self.run_id.clone(), batches, state, pending_events: Vec::new() };
+        let outcome = self.router.send_import(&self.entity, self.mark, Kind::Run(part.into())).await;
+        if outcome.as_ref().is_err_and(|rejection| rejection.code == code::INVALID_ARGUMENT) {
+            self.discard().await;
         }
         outcome
     }
 
     async fn discard(&self) {
         if self.has_sent {
-            let discard = Import { mark: 0, kind: Some(Kind::Discard(self.run_id.clone())), ..self.import.clone() };
+            let discard = copy(0, Kind::Discard(self.run_id.clone()));
             // If this fails too, the staged run expires.
             drop(self.router.call(&self.entity, discard, Instant::now() + INPUT_TIMEOUT).await);
         }
@@ -247,11 +195,7 @@ pub fn into_batches(events: Vec<HistoryEvent>) -> Vec<History> {
     batches
 }
 
-fn sends_request(event: &HistoryEvent) -> bool {
-    matches!(
-        event.event_type(),
-        EventType::StartChildWorkflowExecutionInitiated
-            | EventType::SignalExternalWorkflowExecutionInitiated
-            | EventType::RequestCancelExternalWorkflowExecutionInitiated
-    )
+fn copy(mark: u64, kind: Kind) -> Import {
+    // Copies need not be told apart.
+    Import { id: 1, is_copy: true, mark, kind: Some(kind) }
 }

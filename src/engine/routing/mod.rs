@@ -44,7 +44,7 @@ use bristlecone_storage::runtime::Entropy;
 pub use dispatcher::TaskDispatcher;
 pub use errors::{deadline_exceeded, overloaded};
 pub use history::HistoryClient;
-pub use import::{ImportMode, RunImport, into_batches};
+pub use import::{RunImport, into_batches};
 pub use namespace_data::NamespaceData;
 pub use principal::on_behalf_of;
 pub use requests::EntityRequest;

@@ -131,12 +131,6 @@ impl Router {
         Self { inner: Arc::clone(&self.inner), batch_job: xxhash_rust::xxh3::xxh3_64(job_run_id.as_bytes()).max(1) }
     }
 
-    /// Returns a number that is not 0, and that a call on another node or at another time is unlikely to get.
-    pub(super) fn unique_number(&self) -> u64 {
-        let uptime = self.inner.started.elapsed().as_nanos();
-        xxhash_rust::xxh3::xxh3_64_with_seed(&uptime.to_le_bytes(), self.inner.me).max(1)
-    }
-
     /// Sends `request` to an entity and returns its reply.
     ///
     /// # Errors

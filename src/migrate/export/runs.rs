@@ -63,7 +63,7 @@ impl Export<'_> {
     /// Copies the next few closed runs of each slot. Returns whether there were at most `few`, and no slot has more.
     pub(super) async fn copy_closed_runs(&self, few: usize) -> Result<bool> {
         let cursors = self.state.lock().closed.clone();
-        let runs = self.job.data.scan_runs(self.id, Part::Closed, &cursors, deadline()).await?.runs;
+        let runs = self.ctx.data.scan_runs(self.id, Part::Closed, &cursors, deadline()).await?.runs;
         let mut slots = runs.chunk_by(|run, next| run.slot == next.slot);
         let is_caught_up = runs.len() <= few && slots.all(|of_slot| of_slot.len() < RUNS_PER_SLOT);
         self.copy_all(runs, Part::Closed).await?;
@@ -76,18 +76,20 @@ impl Export<'_> {
         for is_schedule in [false, true] {
             let mut cursors: BTreeMap<u32, Cursor> = BTreeMap::new();
             loop {
-                let scan = || async { Ok(self.job.data.scan_runs(self.id, Part::Open, &cursors, deadline()).await?) };
+                let scan = || async { Ok(self.ctx.data.scan_runs(self.id, Part::Open, &cursors, deadline()).await?) };
                 let mut runs = self.retry(scan).await?.runs;
                 if runs.is_empty() {
                     break;
                 }
-                runs.iter().for_each(|run| cursors.entry(run.slot).or_default().advance(run.time, run.run_id.clone()));
+                for run in &runs {
+                    cursors.entry(run.slot).or_default().advance(run.time, run.run_id.clone());
+                }
                 runs.retain(|run| run.schedule.is_some() == is_schedule);
                 self.copy_all(runs, Part::Open).await?;
             }
             // Timers run in Temporal from the import on, and a relative that was not there yet has missed the news.
             let earliest = self.state.lock().family_timeout.take();
-            if let Some((_, workflow_id)) = earliest.filter(|(time, _)| *time <= self.job.clock.wall()) {
+            if let Some((_, workflow_id)) = earliest.filter(|(time, _)| *time <= self.ctx.clock.wall()) {
                 let reason =
                     format!("workflow {workflow_id:?} timed out while its relatives were copied; export again");
                 return Err(Error::Fatal(reason));
@@ -138,7 +140,7 @@ impl Export<'_> {
             return Err(Error::Fatal("it uses time skipping, which Temporal cannot import; delete it".into()));
         }
         let retention = duration_nanos(Some(&settings::retention(&self.namespace()?)));
-        if part == Part::Closed && run.time.saturating_add(retention - RETENTION_MARGIN) < self.job.clock.wall() {
+        if part == Part::Closed && run.time.saturating_add(retention - RETENTION_MARGIN) < self.ctx.clock.wall() {
             self.note("closed runs", "are not copied, because Temporal's retention would delete them at once", 1);
             return Ok(());
         }
@@ -192,7 +194,7 @@ impl Export<'_> {
         };
         let (mut digests, mut first, end) = (Vec::new(), 1, run.next_event_id);
         while first != 0 {
-            let read = self.job.history.read_events(&entity, &run.run_id, first, end, PAGE_EVENTS, false, deadline());
+            let read = self.ctx.history.read_events(&entity, &run.run_id, first, end, PAGE_EVENTS, false, deadline());
             let page = match read.await {
                 Err(rejection) if rejection.code == code::NOT_FOUND => return Ok(None),
                 page => page?,

@@ -2,14 +2,17 @@
 //!
 //! # Contract
 //! This cluster has taken the times up to `processed`, and the new schedule takes those after its creation. A backfill
-//! covers the times in between, and the actions that were waiting here. Every request can be repeated.
+//! covers the times in between, and the actions that were waiting here. One of those that is not at a time of the
+//! spec is triggered instead. Every request can be repeated.
 //!
 //! Jitter is added only after that backfill. Otherwise Temporal would take a time twice if it is due before the
 //! creation, but delayed until after it.
 
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::record::{Schedule, ScheduleHead};
-use bristlecone_proto::temporal::api::schedule::v1::{self as schedule, BackfillRequest, SchedulePatch};
+use bristlecone_proto::temporal::api::schedule::v1::{
+    self as schedule, BackfillRequest, SchedulePatch, TriggerImmediatelyRequest,
+};
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use prost_types::Timestamp;
 use xxhash_rust::xxh3::xxh3_128;
@@ -26,7 +29,7 @@ impl Export<'_> {
         let mut wanted = schedule::Schedule {
             spec: definition.spec.clone(),
             action: definition.action.clone(),
-            policies: definition.policies.clone(),
+            policies: definition.policies,
             state: head.state.clone(),
         };
         let jitter = wanted.spec.as_mut().and_then(|spec| spec.jitter.take());
@@ -51,13 +54,8 @@ impl Export<'_> {
         }
         let created = described.info.and_then(|info| info.create_time).as_ref().map_or(0, nanos);
         let missed = self.missed_times(definition, head, created).await?;
-        let buffered = head.buffered.iter().map(|action| (action.nominal_time, action.overlap_policy));
-        let times: Vec<_> = buffered
-            .chain(missed.iter().map(|time| (Some(*time), 0)))
-            .map(|(time, overlap_policy)| BackfillRequest { start_time: time, end_time: time, overlap_policy })
-            .collect();
-        for (number, times) in times.chunks(TIMES_PER_PATCH).enumerate() {
-            self.backfill(id, &format!("times {number}"), times.to_vec()).await?;
+        for (number, patch) in self.patches(id, head, &missed).await?.into_iter().enumerate() {
+            self.patch(id, &format!("times {number}"), patch).await?;
             // This returns once the patch has been applied.
             theirs = self.describe_schedule(id).await?.schedule.unwrap_or_default();
         }
@@ -82,7 +80,8 @@ impl Export<'_> {
                 start_time: backfill.start_time.map(|time| timestamp(nanos(&time).saturating_add(NANOS_PER_MS))),
                 ..*backfill
             });
-            self.backfill(id, "backfills", unfinished.collect()).await?;
+            let patch = SchedulePatch { backfill_request: unfinished.collect(), ..SchedulePatch::default() };
+            self.patch(id, "backfills", patch).await?;
         }
         let message = "are unknown to their schedules in Temporal, so the next action may overlap them";
         self.note("running scheduled workflows", message, head.running.len());
@@ -101,17 +100,48 @@ impl Export<'_> {
         if state.paused || after >= created {
             return Ok(Vec::new());
         }
+        let mut times = self.matching_times(&definition.schedule_id, after, created).await?;
+        if state.limited_actions {
+            times.truncate(usize::try_from(state.remaining_actions).unwrap_or(0));
+        }
+        Ok(times)
+    }
+
+    /// Returns the patches that take the buffered actions and then the `missed` times, in order.
+    async fn patches(&self, id: &str, head: &ScheduleHead, missed: &[Timestamp]) -> Result<Vec<SchedulePatch>> {
+        let buffered = head.buffered.iter().map(|it| (it.nominal_time.unwrap_or_default(), it.overlap_policy));
+        let times = buffered.clone().map(|(time, _)| nanos(&time));
+        let in_spec = match times.clone().min().zip(times.max()) {
+            Some((first, last)) => self.matching_times(id, first.saturating_sub(NANOS_PER_MS), last).await?,
+            None => Vec::new(),
+        };
+        let mut patches: Vec<SchedulePatch> = Vec::new();
+        for (time, overlap_policy) in buffered.chain(missed.iter().map(|time| (*time, 0))) {
+            if !in_spec.contains(&time) && !missed.contains(&time) {
+                let trigger_immediately =
+                    Some(TriggerImmediatelyRequest { overlap_policy, scheduled_time: Some(time) });
+                patches.push(SchedulePatch { trigger_immediately, ..SchedulePatch::default() });
+                continue;
+            }
+            let backfill = BackfillRequest { start_time: Some(time), end_time: Some(time), overlap_policy };
+            match patches.last_mut().filter(|last| (1..TIMES_PER_PATCH).contains(&last.backfill_request.len())) {
+                Some(last) => last.backfill_request.push(backfill),
+                None => patches.push(SchedulePatch { backfill_request: vec![backfill], ..SchedulePatch::default() }),
+            }
+        }
+        Ok(patches)
+    }
+
+    /// Returns up to a thousand of the schedule's times in `(after, last]`.
+    async fn matching_times(&self, id: &str, after: i64, last: i64) -> Result<Vec<Timestamp>> {
         let request = api::ListScheduleMatchingTimesRequest {
             namespace: self.target.name(),
-            schedule_id: definition.schedule_id.clone(),
+            schedule_id: id.to_owned(),
             start_time: Some(timestamp(after)),
-            end_time: Some(timestamp(created)),
+            end_time: Some(timestamp(last)),
         };
-        let mut times: api::ListScheduleMatchingTimesResponse =
+        let times: api::ListScheduleMatchingTimesResponse =
             self.target.workflow("ListScheduleMatchingTimes", &request).await?;
-        if state.limited_actions {
-            times.start_time.truncate(usize::try_from(state.remaining_actions).unwrap_or(0));
-        }
         Ok(times.start_time)
     }
 
@@ -120,11 +150,11 @@ impl Export<'_> {
         Ok(self.target.workflow("DescribeSchedule", &request).await?)
     }
 
-    async fn backfill(&self, id: &str, step: &str, backfill_request: Vec<BackfillRequest>) -> Result<()> {
+    async fn patch(&self, id: &str, step: &str, patch: SchedulePatch) -> Result<()> {
         let request = api::PatchScheduleRequest {
             namespace: self.target.name(),
             schedule_id: id.to_owned(),
-            patch: Some(SchedulePatch { backfill_request, ..SchedulePatch::default() }),
+            patch: Some(patch),
             identity: IDENTITY.into(),
             request_id: self.request_id(id, step),
         };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bristlecone_engine::metadata::deployments::NamespaceDeployments;
 use bristlecone_machine::retention;
 use bristlecone_machine::time::{duration, duration_nanos};
 use bristlecone_proto::migration::Phase;
@@ -76,8 +77,8 @@ impl Export<'_> {
                 created => created.map_err(|status| Error::from(status).about(&format!("workflow rule {id:?}")))?,
             }
         }
-        let view = self.job.meta.view();
-        for deployment in view.deployments(self.id).into_iter().flat_map(|all| all.iter()) {
+        let view = self.ctx.meta.view();
+        for deployment in view.deployments(self.id).into_iter().flat_map(NamespaceDeployments::iter) {
             self.copy_deployment(&deployment.record.name, deployment.record.routing.clone().unwrap_or_default())
                 .await?;
         }

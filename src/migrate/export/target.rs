@@ -1,20 +1,15 @@
 //! The namespace in Temporal that an export fills, and the calls to it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::google::rpc;
-use bristlecone_proto::migration::Options;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceInfo, UpdateNamespaceInfo};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
-use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
 
 use super::{Error, Result, settings};
@@ -23,9 +18,6 @@ use crate::temporal::{self, Client, OPERATOR_SERVICE, WORKFLOW_SERVICE};
 
 /// The key in the namespace's data that holds its [`Stage`].
 pub(super) const STAGE_KEY: &str = "bristlecone.export";
-/// A call that Temporal's rate limits reject is repeated this often, with growing pauses.
-const THROTTLED_ATTEMPTS: u32 = 10;
-const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
 
 /// How far the copy in Temporal has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,14 +30,11 @@ pub(super) enum Stage {
     Complete,
 }
 
-/// Makes calls for one export, at a bounded rate while applications are not waiting.
+/// Makes the calls of one export.
 pub(super) struct Target {
     client: Client,
     /// The id of the namespace that is exported.
     origin: String,
-    call_interval: Duration,
-    is_paced: AtomicBool,
-    next_call: Mutex<Instant>,
 }
 
 /// Checks that Temporal accepts imports, and creates the namespace of `client` unless it is there, and empty but for
@@ -54,7 +43,7 @@ pub(super) struct Target {
 /// # Errors
 /// `FAILED_PRECONDITION` with the remedy, or `UNAVAILABLE` if Temporal does not respond.
 pub async fn prepare(client: Client, namespace: &Namespace) -> std::result::Result<String, Rejection> {
-    let target = Target::new(client, &namespace.id, Options::default());
+    let target = Target::new(client, &namespace.id);
     target.prepare(namespace).await.map_err(|error| match error {
         Error::Transient(reason) => reply::plain(code::UNAVAILABLE, reason),
         Error::Fatal(reason) => reply::failed_precondition(reason),
@@ -74,23 +63,13 @@ impl Stage {
 }
 
 impl Target {
-    pub(super) fn new(client: Client, origin: &str, options: Options) -> Self {
-        Self {
-            client,
-            origin: origin.to_owned(),
-            call_interval: Duration::from_secs(1) / options.rate.max(1),
-            is_paced: AtomicBool::new(false),
-            next_call: Mutex::new(Instant::now()),
-        }
+    pub(super) fn new(client: Client, origin: &str) -> Self {
+        Self { client, origin: origin.to_owned() }
     }
 
     /// Returns the namespace's name in Temporal.
     pub(super) fn name(&self) -> String {
         self.client.namespace().to_owned()
-    }
-
-    pub(super) fn set_paced(&self, is_paced: bool) {
-        self.is_paced.store(is_paced, Ordering::Relaxed);
     }
 
     /// Calls a method of the workflow service.
@@ -115,20 +94,11 @@ impl Target {
         method: &str,
         request: &impl Message,
     ) -> std::result::Result<R, Status> {
-        let mut attempt = 1;
-        loop {
-            if self.is_paced.load(Ordering::Relaxed) {
-                sleep_until(self.reserve_call()).await;
+        match self.client.raw(service, method, request).await {
+            Err(status) if is_about_namespace(&status) && method != "DescribeNamespace" => {
+                Err(Status::unavailable(status.message()))
             }
-            match self.client.raw(service, method, request).await {
-                Err(status) if status.code() == Code::ResourceExhausted && attempt < THROTTLED_ATTEMPTS => {}
-                Err(status) if is_about_namespace(&status) && method != "DescribeNamespace" => {
-                    return Err(Status::unavailable(status.message()));
-                }
-                response => return temporal::decode(method, response?),
-            }
-            sleep(THROTTLED_PAUSE * attempt).await;
-            attempt += 1;
+            response => temporal::decode(method, response?),
         }
     }
 
@@ -227,13 +197,6 @@ impl Target {
 
     fn data_of(&self, stage: Stage) -> BTreeMap<String, String> {
         BTreeMap::from([(STAGE_KEY.to_owned(), stage.text(&self.origin))])
-    }
-
-    fn reserve_call(&self) -> Instant {
-        let mut next = self.next_call.lock();
-        let at = Instant::now().max(*next);
-        *next = at + self.call_interval;
-        at
     }
 }
 

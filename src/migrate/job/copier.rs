@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use bristlecone_engine::routing::ImportMode;
 use bristlecone_machine::reply::code;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::EntityKind;
@@ -101,7 +100,9 @@ impl Session<'_> {
             let copies = stream::iter(page.items).map(|item| self.copy_marked(item));
             let concurrency = if is_urgent { URGENT_CONCURRENCY } else { self.concurrency() };
             let outcomes: Vec<_> = copies.buffer_unordered(concurrency).collect().await;
-            outcomes.into_iter().for_each(|outcome| pass.add(outcome));
+            for outcome in outcomes {
+                pass.add(outcome);
+            }
             if is_last {
                 break;
             }
@@ -143,7 +144,8 @@ impl Session<'_> {
     }
 
     /// Copies a schedule, or a workflow's current run and the `named` ones. `mark` is the counter that the caller has
-    /// read, or 0 if it will add a mark unless the outcome is settled. `seen` is what the copy has of the first named run.
+    /// read, or 0 if it will add a mark unless the outcome is settled. `seen` is what the copy has of the first named
+    /// run.
     pub async fn copy(
         &self,
         entity: &EntityId,
@@ -288,8 +290,7 @@ impl Workflow<'_> {
     async fn import(&self, run: &Run, first: i64) -> Result<std::result::Result<ImportProgress, Rejection>> {
         let session = self.session;
         let _memory = session.memory_for(run).await;
-        let mut import =
-            session.ctx.router.begin_import(self.entity, &run.run_id, ImportMode::Copy { mark: self.mark });
+        let mut import = session.ctx.router.begin_import(self.entity, &run.run_id, self.mark);
         let mut history = self.source.history(run, first);
         while let Some(batches) = history.next().await? {
             let mut relatives = Vec::new();

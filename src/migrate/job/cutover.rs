@@ -117,7 +117,7 @@ impl Attempt<'_> {
         session.patiently(|| session.pass(true)).await;
         // A schedule remembers only its last ten runs.
         let since = timestamp(compared.saturating_sub(LAG_NANOS_MAX));
-        session.copy_listed(Listing::ScheduledSince(since), BTreeSet::new()).await;
+        session.copy_listed(Listing::ScheduledSince(since), BTreeSet::new(), false).await;
         // From here on, only marked deployments and queues are read, so the pause does not grow with their number.
         session.patiently(|| session.copy_metadata(Metadata::All)).await;
         for _ in 0..CATCH_UP_PASSES_MAX {

@@ -47,7 +47,7 @@ pub const QUEUE_MARK: &str = "bristlecone-task-queue:";
 pub const DELETION_MARK: &str = "bristlecone-deletion:";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How much history all migrations together may read at a time, in KiB. It takes several times that when decoded.
 const HISTORY_KIB_MAX: u32 = 16 << 10;
 
@@ -95,27 +95,22 @@ type Result<T> = std::result::Result<T, Error>;
 impl Context {
     /// Runs the job until the node stops.
     pub async fn run(self) {
-        let (mut views, mut leadership) = (self.meta.watch(), self.meta.group().leadership());
         let memory = Semaphore::new(HISTORY_KIB_MAX as usize);
         let (mut sessions, mut served) = (FuturesUnordered::new(), BTreeSet::new());
         loop {
-            let view = views.borrow_and_update().clone();
-            let leads = leadership.borrow_and_update().is_local;
-            for entry in view.namespaces().take_while(|_| leads) {
-                if let Some(assignment) = assignment(&view, &entry.record)
-                    && served.insert(entry.record.id.clone())
-                {
-                    sessions.push(self.serve(entry.record.clone(), assignment, &memory));
-                }
-            }
+            let find_work = |view: Option<&MetaView>| {
+                let mut unserved = view?.namespaces().filter(|entry| !served.contains(&entry.record.id));
+                unserved.find_map(|entry| assignment(&entry.record).map(|it| (entry.record.clone(), it)))
+            };
             tokio::select! {
                 biased;
                 Some(id) = sessions.next() => {
                     served.remove(&id);
                 }
-                Ok(()) = views.changed() => {}
-                Ok(()) = leadership.changed() => {}
-                else => return,
+                (namespace, assignment) = self.wait_for(find_work) => {
+                    served.insert(namespace.id.clone());
+                    sessions.push(self.serve(namespace, assignment, &memory));
+                }
             }
         }
     }
@@ -136,30 +131,46 @@ impl Context {
     /// Works on a namespace for as long as this node has that assignment. Returns the namespace's id.
     async fn serve(&self, namespace: Namespace, assigned: Assignment, memory: &Semaphore) -> String {
         let session = Session::new(self, &namespace, assigned.clone(), memory);
-        let (mut views, mut leadership) = (self.meta.watch(), self.meta.group().leadership());
-        let has_changed = |view: &Arc<MetaView>| {
-            let entry = view.namespace_by_id(&namespace.id);
-            entry.and_then(|entry| assignment(view, &entry.record)).as_ref() != Some(&assigned)
+        let has_changed = |view: Option<&MetaView>| {
+            let current = view.and_then(|view| assignment(&view.namespace_by_id(&namespace.id)?.record));
+            (current.as_ref() != Some(&assigned)).then_some(())
         };
         tokio::select! {
             biased;
-            () = async { drop(views.wait_for(has_changed).await) } => {}
-            () = async { drop(leadership.wait_for(|leadership| !leadership.is_local).await) } => {}
+            () = self.wait_for(has_changed) => {}
             never = session.keep_reporting() => match never {},
             never = session.drive() => match never {},
         }
-        // The watches also end when the node stops, and the caller must not spin then.
-        tokio::time::sleep(Duration::from_millis(1)).await;
         namespace.id.clone()
+    }
+
+    /// Waits until `find` returns something. It gets the metadata while this node leads a cluster that is not held,
+    /// and `None` otherwise.
+    pub(crate) async fn wait_for<T>(&self, find: impl Fn(Option<&MetaView>) -> Option<T>) -> T {
+        let (mut views, mut leadership) = (self.meta.watch(), self.meta.group().leadership());
+        loop {
+            let view = views.borrow_and_update().clone();
+            let leads = leadership.borrow_and_update().is_local;
+            if let Some(found) = find(Some(&*view).filter(|view| leads && !view.is_held())) {
+                return found;
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = views.changed() => {}
+                Ok(()) = leadership.changed() => {}
+                // The node is stopping.
+                else => std::future::pending().await,
+            }
+        }
     }
 }
 
 /// Returns the metadata leader's work on a namespace, if it has any.
-fn assignment(view: &MetaView, namespace: &Namespace) -> Option<Assignment> {
+fn assignment(namespace: &Namespace) -> Option<Assignment> {
     let migration = namespace.migration.as_deref().filter(|_| namespace.deleted.is_none())?;
     let phase = migration.phase();
     let has_work = phase.is_importing() || phase == Phase::Watching || migration.has_paused_schedules;
-    (has_work && !view.is_held()).then(|| Assignment {
+    has_work.then(|| Assignment {
         endpoint: migration.endpoint.clone().unwrap_or_default(),
         options: migration.options.unwrap_or_default(),
         started: migration.started.unwrap_or_default(),

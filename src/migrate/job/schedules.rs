@@ -3,18 +3,20 @@
 //! # Contract
 //! A schedule's notes record that a cutover paused it, up to which time it had run, and what the notes were. So a pause
 //! and its record are one write, and a schedule that its owner paused is never resumed.
+//!
+//! A schedule is resumed without its jitter, which comes back after the backfill. Otherwise it would depend on
+//! Temporal's caches whether it takes a time that is due during the pause, but delayed until after it.
 
 use std::collections::BTreeSet;
 
-use bristlecone_engine::routing::ImportMode;
-use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
+use bristlecone_machine::time::{NANOS_PER_MS, duration, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportSchedule};
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::Done;
 use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy as Overlap;
-use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, Schedule, SchedulePatch, ScheduleState};
+use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, SchedulePatch, ScheduleState};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeScheduleResponse, ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,
     PatchScheduleRequest, PatchScheduleResponse, UpdateScheduleRequest, UpdateScheduleResponse,
@@ -34,18 +36,18 @@ use crate::source::{Relative, Source, has_manual_actions};
 const PAUSED: &str = "Paused for a move to Bristlecone (";
 /// Follows the time if actions were waiting for a running one.
 const BUFFERED: &str = ", buffered";
-/// The same once it runs again, with the first time that it may have missed, and when it was resumed.
+/// The same once it runs again, with the first time that it may have missed, when it was resumed, and its jitter.
 const RESUMING: &str = "Resuming after a move to Bristlecone (";
 /// The same with a range of missed times that have been deducted from its remaining actions.
 const BACKFILLING: &str = "Backfill after a move to Bristlecone (";
+/// The same after the backfill. Only an update can restore the jitter, or leave a schedule without notes.
+const RESUMED: &str = "Resumed after a move to Bristlecone (";
 /// There are up to four steps, and one is repeated if the schedule takes an action meanwhile.
 const RESUME_STEPS_MAX: usize = 8;
 /// How many of its latest actions a schedule shows.
 const RECENT_ACTIONS: usize = 10;
-/// A patch cannot leave a schedule without notes, so an update removes these.
-const RESUMED: &str = "Resumed after an attempt to move to Bristlecone";
 /// The longest former notes. Temporal allows 1,000 bytes in all.
-const NOTES_BYTES_MAX: usize = 930;
+const NOTES_BYTES_MAX: usize = 900;
 const IDENTITY: &str = "bristlecone-migrate";
 /// The most schedules in a namespace. Their ids are held in memory.
 const SCHEDULES_MAX: usize = 200_000;
@@ -104,7 +106,7 @@ impl Session<'_> {
             source.complete_schedule(id, &mut schedule).await?;
         }
         let may_act = phase != Phase::Sealed && has_manual_actions(&schedule);
-        match self.ctx.router.import_schedule(entity, ImportMode::Copy { mark }, schedule).await {
+        match self.ctx.router.import_schedule(entity, mark, schedule).await {
             Ok(()) if may_act => Ok(Copied::unsettled("its triggers and backfills run even while it is paused")),
             Ok(()) => Ok(Copied::default()),
             Err(rejection) => Copied::rejected(entity, rejection),
@@ -121,32 +123,44 @@ impl Session<'_> {
     /// Takes the steps that resume a schedule. Each is one write, which also changes the notes.
     async fn resume_schedule(&self, entity: EntityId) -> Result<()> {
         let (source, id) = (self.source().await?, entity.business_id());
+        let mut removed_jitter = 0;
         for _ in 0..RESUME_STEPS_MAX {
             let Some(description) = source.read_schedule(id).await? else { return Ok(()) };
             let (mut state, mut unpaused) = (state_of(&description), description.clone());
+            let notes_now = if state.paused { String::new() } else { state.notes.clone() };
             if let Some(processed) = undo_pause(&mut unpaused) {
+                removed_jitter = jitter(&description);
                 // Only the resumed schedule shows where the missed times end.
-                let times = [first_missed(&description, processed), self.ctx.clock.wall()];
-                let unpause = notes(RESUMING, times, &state_of(&unpaused).notes);
-                self.patch(&source, id, &description, SchedulePatch { unpause, ..SchedulePatch::default() }).await?;
-            } else if state.paused {
-                return Ok(());
-            } else if let Some(([first, resumed], former)) = parse_notes(RESUMING, &state.notes) {
-                let missed = [first, last_missed(&description, first, resumed, self.ctx.clock.wall())];
+                let times = [first_missed(&source, id, &description, processed).await?, self.ctx.clock.wall()];
+                let unpause = notes(RESUMING, times, removed_jitter, &state_of(&unpaused).notes);
+                if removed_jitter == 0 {
+                    self.patch(&source, id, &description, SchedulePatch { unpause, ..Default::default() }).await?;
+                } else {
+                    (state.paused, state.notes) = (false, unpause);
+                    self.update(&source, id, description, state, 0).await?;
+                }
+            } else if let Some(([first, resumed], jitter, former)) = parse_notes(RESUMING, &notes_now) {
+                removed_jitter = jitter;
+                let missed = [first, last_missed(&description, first, resumed)];
                 if !state.limited_actions {
-                    self.patch(&source, id, &description, backfill(missed, former)).await?;
+                    self.patch(&source, id, &description, backfill(missed, jitter, former)).await?;
                     continue;
                 }
                 // Temporal does not count a backfill towards the limit.
                 let times = affordable(&source, id, &description, missed).await?;
                 let range = times.first().zip(times.last()).map_or([0, 0], |(first, last)| [*first, *last]);
                 state.remaining_actions -= i64::try_from(times.len()).unwrap_or(0);
-                state.notes = notes(BACKFILLING, range, former);
-                self.set_state(&source, id, description, state).await?;
-            } else if let Some((missed, former)) = parse_notes(BACKFILLING, &state.notes) {
-                self.patch(&source, id, &description, backfill(missed, former)).await?;
-            } else if state.notes == RESUMED {
-                self.set_state(&source, id, description, ScheduleState { notes: String::new(), ..state }).await?;
+                state.notes = notes(BACKFILLING, range, jitter, former);
+                self.update(&source, id, description, state, 0).await?;
+            } else if let Some((missed, jitter, former)) = parse_notes(BACKFILLING, &notes_now) {
+                removed_jitter = jitter;
+                self.patch(&source, id, &description, backfill(missed, jitter, former)).await?;
+            } else if let Some((_, jitter, former)) = parse_notes(RESUMED, &state.notes.clone()) {
+                (removed_jitter, state.notes) = (jitter, former.to_owned());
+                self.update(&source, id, description, state, jitter).await?;
+            } else if removed_jitter > 0 && jitter(&description) == 0 {
+                // Its owner has replaced the notes meanwhile.
+                self.update(&source, id, description, state, removed_jitter).await?;
             } else {
                 return Ok(());
             }
@@ -174,19 +188,25 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Replaces the state of a schedule. This has no effect if it has changed since it was `known`.
-    async fn set_state(
+    /// Replaces a schedule's state and its jitter, in nanoseconds. This has no effect if it has changed since it was
+    /// `known`.
+    async fn update(
         &self,
         source: &Source,
         schedule_id: &str,
         known: DescribeScheduleResponse,
         state: ScheduleState,
+        jitter: i64,
     ) -> Result<()> {
+        let request_id = request_id(&(schedule_id, &known.conflict_token, &state));
+        let mut schedule = known.schedule.unwrap_or_default();
+        schedule.state = Some(state);
+        schedule.spec.get_or_insert_default().jitter = (jitter > 0).then(|| duration(jitter));
         let request = UpdateScheduleRequest {
             namespace: self.name.clone(),
             schedule_id: schedule_id.to_owned(),
-            request_id: request_id(&(schedule_id, &known.conflict_token, &state)),
-            schedule: known.schedule.map(|schedule| Schedule { state: Some(state), ..schedule }),
+            request_id,
+            schedule: Some(schedule),
             conflict_token: known.conflict_token,
             identity: IDENTITY.to_owned(),
             ..UpdateScheduleRequest::default()
@@ -236,28 +256,43 @@ fn undo_pause(description: &mut DescribeScheduleResponse) -> Option<UnixNanos> {
     Some(if has_dropped && last > 0 { last } else { processed })
 }
 
-/// Returns where the backfill of a schedule begins, which had run up to `processed`. Temporal selects the times before
-/// it adds their jitter.
-fn first_missed(description: &DescribeScheduleResponse, processed: UnixNanos) -> UnixNanos {
-    let changes = description.info.iter().flat_map(|info| [info.create_time, info.update_time]).flatten();
-    let changed = changes.map(|time| nanos(&time)).filter(|time| *time <= processed).max().unwrap_or(0);
-    processed.saturating_sub(jitter(description)).max(changed).max(last_action(description)) + NANOS_PER_MS
+/// Returns where the backfill of a paused schedule begins, which had run up to `processed`. That is after the last of
+/// its times that it has taken, and before the next one would be without jitter.
+async fn first_missed(
+    source: &Source,
+    schedule_id: &str,
+    description: &DescribeScheduleResponse,
+    processed: UnixNanos,
+) -> Result<UnixNanos> {
+    let info = description.info.clone().unwrap_or_default();
+    // A trigger is not at one of the times, and a backfill can run those of the future.
+    let taken = info.recent_actions.iter().filter_map(|action| {
+        let (due, started) = (nanos(action.schedule_time.as_ref()?), nanos(action.actual_time.as_ref()?));
+        (due <= started).then_some(due)
+    });
+    let taken: BTreeSet<UnixNanos> = taken.collect();
+    let earliest = processed.saturating_sub(jitter(description)).max(info.create_time.as_ref().map_or(0, nanos));
+    let latest = taken.last().map_or(processed, |last| processed.max(*last));
+    let mut first = earliest;
+    // Temporal returns a thousand at most.
+    while first < latest {
+        let times = matching_times(source, schedule_id, first, latest).await?;
+        match times.into_iter().rfind(|time| *time <= processed || taken.contains(time)) {
+            Some(time) if time > first => first = time,
+            _ => break,
+        }
+    }
+    Ok(first + NANOS_PER_MS)
 }
 
 /// Returns the end of the times from `first` on that a schedule has missed before it was `resumed`.
-fn last_missed(
-    description: &DescribeScheduleResponse,
-    first: UnixNanos,
-    resumed: UnixNanos,
-    now: UnixNanos,
-) -> UnixNanos {
+fn last_missed(description: &DescribeScheduleResponse, first: UnixNanos, resumed: UnixNanos) -> UnixNanos {
     let info = description.info.clone().unwrap_or_default();
     let recent = info.recent_actions.iter().filter_map(|action| action.schedule_time.as_ref().map(nanos));
-    let since: Vec<UnixNanos> = recent.filter(|time| *time >= first).collect();
+    // The times of a spec are whole seconds, unlike those of triggers.
+    let since: Vec<UnixNanos> = recent.filter(|time| *time >= first && time % (1_000 * NANOS_PER_MS) == 0).collect();
     let next = since.iter().copied().chain(info.future_action_times.first().map(nanos)).min();
-    let last = next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS);
-    // The future times leave out one that only jitter has moved into the future, but Temporal still takes it.
-    if jitter(description) > 0 { last.min(now) } else { last }
+    next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS)
 }
 
 fn jitter(description: &DescribeScheduleResponse) -> i64 {
@@ -282,37 +317,46 @@ async fn affordable(
     if first > last || count == 0 {
         return Ok(Vec::new());
     }
+    let mut times = matching_times(source, schedule_id, first - NANOS_PER_MS, last).await?;
+    times.truncate(count);
+    Ok(times)
+}
+
+/// Returns the times, with their jitter, that are due after `after` and happen by `last`.
+async fn matching_times(source: &Source, id: &str, after: UnixNanos, last: UnixNanos) -> Result<Vec<UnixNanos>> {
     let request = ListScheduleMatchingTimesRequest {
         namespace: source.client().namespace().to_owned(),
-        schedule_id: schedule_id.to_owned(),
-        start_time: Some(timestamp(first - NANOS_PER_MS)),
+        schedule_id: id.to_owned(),
+        start_time: Some(timestamp(after)),
         end_time: Some(timestamp(last)),
     };
     let times: ListScheduleMatchingTimesResponse =
         source.client().workflow("ListScheduleMatchingTimes", &request).await?;
-    Ok(times.start_time.iter().take(count).map(nanos).collect())
+    Ok(times.start_time.iter().map(nanos).collect())
 }
 
-/// Returns the patch that backfills a range, which may be empty, and restores the `former` notes.
-fn backfill([first, last]: [UnixNanos; 2], former: &str) -> SchedulePatch {
+/// Returns the patch that backfills a range, which may be empty, and restores the `former` notes if that is all.
+fn backfill([first, last]: [UnixNanos; 2], jitter: i64, former: &str) -> SchedulePatch {
     let (start_time, end_time) = (Some(timestamp(first)), Some(timestamp(last)));
     let missed = BackfillRequest { start_time, end_time, ..BackfillRequest::default() };
+    let needs_update = former.is_empty() || jitter > 0;
     SchedulePatch {
-        unpause: if former.is_empty() { RESUMED } else { former }.to_owned(),
+        unpause: if needs_update { notes(RESUMED, [first, last], jitter, former) } else { former.to_owned() },
         backfill_request: Vec::from_iter((0 < first && first <= last).then_some(missed)),
         ..SchedulePatch::default()
     }
 }
 
-fn notes(prefix: &str, [first, second]: [UnixNanos; 2], former: &str) -> String {
-    format!("{prefix}{} {}): {former}", first / NANOS_PER_MS, second / NANOS_PER_MS)
+fn notes(prefix: &str, [first, second]: [UnixNanos; 2], jitter: i64, former: &str) -> String {
+    let [first, second, jitter] = [first, second, jitter].map(|nanos| nanos / NANOS_PER_MS);
+    format!("{prefix}{first} {second} {jitter}): {former}")
 }
 
-/// Returns the times and the former notes, if [`notes`] made `text` with this prefix.
-fn parse_notes<'a>(prefix: &str, text: &'a str) -> Option<([UnixNanos; 2], &'a str)> {
+/// Returns the times, the jitter and the former notes, if [`notes`] made `text` with this prefix.
+fn parse_notes<'a>(prefix: &str, text: &'a str) -> Option<([UnixNanos; 2], i64, &'a str)> {
     let (record, former) = text.strip_prefix(prefix)?.split_once("):")?;
-    let mut times = record.split(' ').map(|ms| ms.parse::<i64>().ok()?.checked_mul(NANOS_PER_MS));
-    Some(([times.next()??, times.next()??], former.strip_prefix(' ').unwrap_or(former)))
+    let mut numbers = record.split(' ').map(|ms| ms.parse::<i64>().ok()?.checked_mul(NANOS_PER_MS));
+    Some(([numbers.next()??, numbers.next()??], numbers.next()??, former.strip_prefix(' ').unwrap_or(former)))
 }
 
 fn request_id(step: &impl std::fmt::Debug) -> String {

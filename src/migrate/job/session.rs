@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bristlecone_base::rate_limit::RateLimiter;
-use bristlecone_engine::metadata::Meta;
 use bristlecone_engine::metadata::migration::copy_settings;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::EntityKind;
@@ -15,29 +12,19 @@ use bristlecone_proto::migration::{Migration, Phase};
 use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::record::Namespace;
 use bristlecone_storage::runtime::UnixNanos;
-use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tokio::time::sleep;
 
 use super::copier::{Delay, URGENT_CONCURRENCY};
 use super::report::{Activity, Board};
 use super::{Assignment, Context, Error, RETRY_PAUSE, Result, call_deadline};
 use crate::source::{Metadata, Source};
-use crate::temporal::{Call, Client, Temporal, is_transient};
+use crate::temporal::Client;
+use crate::throttled::{Throttled, User};
 
 /// How far Temporal's listings and its clock may be behind: ten minutes.
 pub(super) const LAG_NANOS_MAX: i64 = 600_000_000_000;
-/// The beginnings of the methods that read Temporal's visibility store. By default it allows ten of them per second,
-/// which the applications need too.
-const LISTINGS: [&str; 4] = ["/ListWorkflowExecutions", "/ListSchedules", "/ListWorkerDeployments", "/Count"];
-const CALLS_PER_LISTING: f64 = 100.0;
-const LISTING_RATE_MIN: f64 = 2.0;
-/// The pauses before a call that one of Temporal's limits has rejected is made again.
-const BACKOFF_MS: [u64; 5] = [100, 200, 500, 1_000, 2_000];
 
 /// One leader's work on one namespace.
 pub(super) struct Session<'a> {
@@ -54,16 +41,6 @@ pub(super) struct Session<'a> {
     assignment: Assignment,
     source: Mutex<Option<Source>>,
     metadata_turn: tokio::sync::Mutex<()>,
-}
-
-/// Limits the rate of calls. While a cutover has paused schedules, it limits only that of listings.
-#[derive(Debug)]
-struct Throttled {
-    connection: Arc<dyn Temporal>,
-    calls: RateLimiter,
-    listings: RateLimiter,
-    meta: Meta,
-    namespace_id: String,
 }
 
 impl<'a> Session<'a> {
@@ -192,48 +169,8 @@ impl<'a> Session<'a> {
     }
 
     fn connect(&self) -> Result<Client> {
-        let rate = f64::from(self.assignment.options.rate.max(1));
-        let throttled = Throttled {
-            connection: self.ctx.dialer.dial(&self.assignment.endpoint)?,
-            calls: RateLimiter::new(rate, Instant::now()),
-            listings: RateLimiter::new((rate / CALLS_PER_LISTING).max(LISTING_RATE_MIN), Instant::now()),
-            meta: self.ctx.meta.clone(),
-            namespace_id: self.id.clone(),
-        };
-        Ok(Client::new(Arc::new(throttled), &self.name))
-    }
-}
-
-impl Throttled {
-    async fn attempt(&self, call: Call) -> std::result::Result<Bytes, Status> {
-        let is_urgent = {
-            let view = self.meta.view();
-            let migration = view.namespace_by_id(&self.namespace_id).and_then(|it| it.record.migration.as_deref());
-            migration.is_some_and(|migration| migration.has_paused_schedules)
-        };
-        if !is_urgent {
-            self.calls.acquire().await;
-        }
-        if LISTINGS.iter().any(|method| call.path.contains(method)) {
-            self.listings.acquire().await;
-        }
-        self.connection.call(call).await
-    }
-}
-
-impl Temporal for Throttled {
-    fn call(&self, call: Call) -> BoxFuture<'_, std::result::Result<Bytes, Status>> {
-        async move {
-            for pause in BACKOFF_MS {
-                match self.attempt(call.clone()).await {
-                    Err(status) if status.code() == Code::ResourceExhausted && is_transient(&status) => {
-                        sleep(Duration::from_millis(pause)).await;
-                    }
-                    outcome => return outcome,
-                }
-            }
-            self.attempt(call).await
-        }
-        .boxed()
+        let connection = self.ctx.dialer.dial(&self.assignment.endpoint)?;
+        let user = User::Job(self.ctx.meta.clone(), self.id.clone());
+        Ok(Client::new(Arc::new(Throttled::new(connection, self.assignment.options.rate, user)), &self.name))
     }
 }

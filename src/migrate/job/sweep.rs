@@ -84,6 +84,7 @@ impl Session<'_> {
     async fn sweep(&self) {
         let began = self.ctx.clock.wall();
         let is_first = !self.board.lock().progress.is_first_pass_done;
+        let is_empty = is_first && self.board.lock().progress.runs_copied == 0;
         self.patiently(|| self.refresh()).await;
         self.count_runs().await;
         // Temporal's listings do not show that an open run has changed, or that a run was deleted.
@@ -100,9 +101,9 @@ impl Session<'_> {
             after = next;
         }
         // In this order, a run that closes meanwhile is in at least one listing.
-        self.copy_listed(Listing::Open, compared).await;
+        self.copy_listed(Listing::Open, compared, is_empty).await;
         let since = self.closed_listed.lock().map(|time| timestamp(time.saturating_sub(LAG_NANOS_MAX)));
-        self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince), BTreeSet::new()).await;
+        self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince), BTreeSet::new(), is_empty).await;
         *self.closed_listed.lock() = Some(began);
         // A cutover copies all of them again.
         self.mark_schedules(true).await;
@@ -115,8 +116,9 @@ impl Session<'_> {
     }
 
     /// Copies the listed runs that the copy lacks, or has as open although they are closed. Skips those whose ids
-    /// have the hashes `compared`.
-    pub async fn copy_listed(&self, listing: Listing, compared: BTreeSet<u128>) {
+    /// have the hashes `compared`. If the copy `is_empty`, or nearly so, importing a run twice costs less than asking
+    /// for each one first.
+    pub async fn copy_listed(&self, listing: Listing, compared: BTreeSet<u128>, is_empty: bool) {
         let mut token = Some(Bytes::new());
         while let Some(position) = token {
             let (runs, next) = self.patiently(|| self.listed(listing, position.clone())).await;
@@ -124,16 +126,20 @@ impl Session<'_> {
             for run in runs.into_iter().filter(|run| !compared.contains(&xxh3_128(run.run_id.as_bytes()))) {
                 by_workflow.entry(run.workflow_id.clone()).or_default().push(run);
             }
-            let copy = |(id, runs)| self.copy_missing(id, runs);
+            let copy = |(id, runs)| self.copy_missing(id, runs, is_empty);
             stream::iter(by_workflow).for_each_concurrent(self.concurrency(), copy).await;
             token = next;
         }
     }
 
-    async fn copy_missing(&self, workflow_id: String, runs: Vec<Listed>) {
+    async fn copy_missing(&self, workflow_id: String, runs: Vec<Listed>, is_empty: bool) {
         let entity = self.entity(EntityKind::Workflow, &workflow_id);
-        for run in runs {
-            let known = self.patiently(|| self.inspect(&entity, &run.run_id)).await;
+        for (index, run) in runs.into_iter().enumerate() {
+            let known = if is_empty && index == 0 {
+                ImportProgress { next_event_id: 1, ..ImportProgress::default() }
+            } else {
+                self.patiently(|| self.inspect(&entity, &run.run_id)).await
+            };
             if !known.exists || known.is_unsettled || (known.is_open && run.close_time.is_some()) {
                 self.copy_or_mark(entity.clone(), vec![run.run_id], Some(known)).await;
             }

@@ -3,6 +3,7 @@
 use anyhow::anyhow;
 use bristlecone_engine::matching::LimitedQueue;
 use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::deployments::NamespaceDeployments;
 use bristlecone_machine::admission;
 use bristlecone_proto::admin::RecreateNamespaceRequest;
 use bristlecone_proto::admin::recreate_namespace_request::Change;
@@ -39,7 +40,7 @@ impl Restorer<'_> {
 /// Returns each change with its subject.
 fn changes(view: &MetaView, id: &str) -> Vec<(String, Change)> {
     let mut changes = Vec::new();
-    for entry in view.deployments(id).into_iter().flat_map(|all| all.iter()) {
+    for entry in view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter) {
         let versions = entry.versions().map(|it| (it.version.build_id.clone(), it.info.clone())).collect();
         let (name, deployment) = (&entry.record.name, Deployment { record: entry.record.clone(), versions });
         for call in deployment_changes(id, name, None, Some(&deployment)) {

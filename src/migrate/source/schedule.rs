@@ -185,7 +185,7 @@ impl Source {
                 result = ScheduleResult { last_completion_result: completed.result, continued_failure: None };
             }
             Some(Attributes::WorkflowExecutionFailedEventAttributes(failed)) => {
-                result.continued_failure = failed.failure
+                result.continued_failure = failed.failure;
             }
             _ => {}
         }

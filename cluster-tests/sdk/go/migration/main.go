@@ -25,6 +25,8 @@ import (
 	"go.temporal.io/sdk/temporal"
 	"go.temporal.io/sdk/worker"
 	"go.temporal.io/sdk/workflow"
+
+	"bristlecone/sdk/bank"
 )
 
 const (
@@ -51,22 +53,6 @@ var (
 	escrowToken = make(chan []byte, 1)
 	retry       = &temporal.RetryPolicy{InitialInterval: 100 * time.Millisecond}
 )
-
-// Account adds up its credits. A credit of 0 closes it.
-func Account(ctx workflow.Context, balance int64) (int64, error) {
-	if err := workflow.SetQueryHandler(ctx, "balance", func() (int64, error) { return balance, nil }); err != nil {
-		return 0, err
-	}
-	credits := workflow.GetSignalChannel(ctx, "credit")
-	for count := 0; count < creditsPerRun || credits.Len() > 0; count++ {
-		var amount int64
-		if credits.Receive(ctx, &amount); amount == 0 {
-			return balance, nil
-		}
-		balance += amount
-	}
-	return 0, workflow.NewContinueAsNewError(ctx, Account, balance)
-}
 
 // Transfer returns the number of signals and updates that it has received.
 func Transfer(ctx workflow.Context, amount int64) (int64, error) {
@@ -215,9 +201,9 @@ func runTransfer(amount int64) {
 
 func open() {
 	for account := range int64(accounts) {
-		start(accountID(account), Account, int64(0))
+		start(accountID(account), bank.Account, int64(0), creditsPerRun)
 	}
-	start("go-payer", Account, int64(0))
+	start("go-payer", bank.Account, int64(0), creditsPerRun)
 	start("go-ledger", Ledger)
 	start("go-escrow", Escrow)
 	_, err := connection.ScheduleClient().Create(ctx, client.ScheduleOptions{
@@ -233,7 +219,7 @@ func open() {
 }
 
 func register(registry interface{ RegisterWorkflow(any) }) {
-	for _, function := range []any{Account, Transfer, Move, Escrow, Fee, Ledger} {
+	for _, function := range []any{bank.Account, Transfer, Move, Escrow, Fee, Ledger} {
 		registry.RegisterWorkflow(function)
 	}
 }
@@ -243,10 +229,10 @@ func main() {
 	var err error
 	connection, err = client.Dial(client.Options{HostPort: os.Args[1], Namespace: os.Args[2], Logger: logger})
 	check("connecting", err)
-	bank := worker.New(connection, queue, worker.Options{OnFatalError: func(err error) { check("the worker", err) }})
-	register(bank)
-	bank.RegisterActivity(Confirm)
-	check("starting the worker", bank.Start())
+	teller := worker.New(connection, queue, worker.Options{OnFatalError: func(err error) { check("the worker", err) }})
+	register(teller)
+	teller.RegisterActivity(Confirm)
+	check("starting the worker", teller.Start())
 	replayer := worker.NewWorkflowReplayer()
 	register(replayer)
 

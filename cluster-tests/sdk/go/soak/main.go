@@ -21,6 +21,8 @@ import (
 	sdklog "go.temporal.io/sdk/log"
 	"go.temporal.io/sdk/worker"
 	"go.temporal.io/sdk/workflow"
+
+	"bristlecone/sdk/bank"
 )
 
 const (
@@ -37,22 +39,6 @@ var (
 	started, completed atomic.Int64
 	isPaused           atomic.Bool
 )
-
-// Account adds up its credits. A credit of 0 closes it.
-func Account(ctx workflow.Context, balance int64) (int64, error) {
-	if err := workflow.SetQueryHandler(ctx, "balance", func() (int64, error) { return balance, nil }); err != nil {
-		return 0, err
-	}
-	credits := workflow.GetSignalChannel(ctx, "credit")
-	for count := 0; count < creditsPerRun || credits.Len() > 0; count++ {
-		var amount int64
-		if credits.Receive(ctx, &amount); amount == 0 {
-			return balance, nil
-		}
-		balance += amount
-	}
-	return 0, workflow.NewContinueAsNewError(ctx, Account, balance)
-}
 
 // Transfer returns the number of signals and updates that it has received.
 func Transfer(ctx workflow.Context, amount int64) (int64, error) {
@@ -150,12 +136,12 @@ func startWorker(address string) client.Client {
 	options.HostPort, options.Logger = address, sdklog.NewStructuredLogger(slog.Default())
 	connection, err := client.Dial(options)
 	check("connecting", err)
-	bank := worker.New(connection, queue, worker.Options{OnFatalError: func(err error) { check("the worker", err) }})
-	bank.RegisterWorkflow(Account)
-	bank.RegisterWorkflow(Transfer)
-	bank.RegisterWorkflow(Deposit)
-	bank.RegisterActivity(Withdraw)
-	check("starting the worker", bank.Start())
+	teller := worker.New(connection, queue, worker.Options{OnFatalError: func(err error) { check("the worker", err) }})
+	teller.RegisterWorkflow(bank.Account)
+	teller.RegisterWorkflow(Transfer)
+	teller.RegisterWorkflow(Deposit)
+	teller.RegisterActivity(Withdraw)
+	check("starting the worker", teller.Start())
 	return connection
 }
 
@@ -171,7 +157,7 @@ func main() {
 		id := accountID(account)
 		if earlier == 0 {
 			options := client.StartWorkflowOptions{ID: id, TaskQueue: queue}
-			_, err := connection.ExecuteWorkflow(ctx, options, Account, int64(0))
+			_, err := connection.ExecuteWorkflow(ctx, options, bank.Account, int64(0), creditsPerRun)
 			check("starting "+id, err)
 		}
 		waiters.Go(func() {

@@ -58,9 +58,10 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     let cluster = cluster.form().await?;
     let acknowledged = Mutex::new(BTreeSet::new());
     let work = futures::future::join_all((0..WORKERS).map(|number| run_tasks(&cluster, number)));
+    let (signals, export) = (send_signals(&cluster, &acknowledged), export(&cluster, &acknowledged));
     tokio::select! {
         biased;
-        ended = async { tokio::try_join!(biased; send_signals(&cluster, &acknowledged), export(&cluster)) } => ended?,
+        ended = async { tokio::try_join!(biased; signals, export) } => ended?,
         _ = work => anyhow::bail!("violated: export: the workers have stopped"),
     };
 
@@ -79,9 +80,9 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
 }
 
 /// Exports the namespace, and kills the metadata leader soon after each phase has begun.
-async fn export(cluster: &TestCluster) -> anyhow::Result<()> {
+async fn export(cluster: &TestCluster, acknowledged: &Mutex<BTreeSet<String>>) -> anyhow::Result<()> {
     let (world, mut rng) = (&cluster.world, Rng::of(cluster.world.options.seed, "crashes"));
-    sleep(Duration::from_secs(5)).await;
+    until("the first signals", async || acknowledged.lock().len() >= 10 * WORKFLOWS.len()).await?;
     let request = ExportNamespaceRequest {
         namespace: NAMESPACE.into(),
         target: Some(TemporalEndpoint { address: "temporal.test:7233".into(), ..Default::default() }),
@@ -185,9 +186,7 @@ impl Temporal for Target {
 impl Stored {
     fn serve(&mut self, method: &str, request: Bytes) -> Result<Vec<u8>, Status> {
         Ok(match method {
-            "DescribeCluster" => {
-                DescribeClusterResponse { is_global_namespace_enabled: true, ..Default::default() }.encode_to_vec()
-            }
+            "DescribeCluster" => DescribeClusterResponse { is_global_namespace_enabled: true }.encode_to_vec(),
             "RegisterNamespace" => {
                 let data = decode::<api::RegisterNamespaceRequest>(request)?.data;
                 self.namespace = Some(NamespaceInfo { id: "other".into(), data, ..Default::default() });

@@ -155,8 +155,12 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     client.await?;
     let is_done = async || application.count_open().await == Some(1);
     until("the workflows to close", is_done).await.context("violated: migration")?;
-    // The receiver's last task may have to time out.
-    sleep(Duration::from_secs(5)).await;
+    // Signals are buffered until the receiver's last task ends, which may take a timeout.
+    let is_at_rest = async || {
+        let events = application.history(RECEIVER).await.unwrap_or_default();
+        events.last().is_some_and(|last| last.event_type() == EventType::WorkflowTaskCompleted)
+    };
+    until("the receiver's last task", is_at_rest).await.context("violated: migration")?;
     workers.shutdown().await;
     application.check().await?;
     cluster.recovered().await?;

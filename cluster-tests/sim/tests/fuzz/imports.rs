@@ -1,9 +1,8 @@
 //! Fuzzes imported runs. An import is either rejected with a reason and writes nothing, or yields a run that continues.
 
 use bristlecone_base::proto_json;
-use bristlecone_machine::time::RealTime;
-use bristlecone_machine::{Entity, Limits, Namespace, Step, StepContext, check, deadline, step};
-use bristlecone_proto::entity::{EntityId, Import, ImportRun, Input, RunState, import, input, reply};
+use bristlecone_machine::{Entity, Step, check, deadline};
+use bristlecone_proto::entity::{EntityId, Import, ImportRun, RunState, import, input, reply};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
@@ -14,7 +13,7 @@ use prost::Message;
 use prost_types::Timestamp;
 use serde_json::{Value, json};
 
-use crate::schedules::NoNamespaces;
+use crate::schedules::step_at;
 use crate::target::{Target, Verdict};
 
 /// 2026-01-01T00:00:00Z, in seconds.
@@ -89,19 +88,7 @@ fn run_until(end: i64) -> ImportRun {
 
 /// Applies an input at a time in Unix nanoseconds.
 fn apply(entity: &mut Entity, kind: input::Kind, now: i64) -> Result<(), String> {
-    let (limits, namespace) = (Limits::default(), Namespace { name: "default".into(), ..Namespace::default() });
-    let at = StepContext {
-        now: RealTime(now),
-        seed: now.unsigned_abs().into(),
-        limits: &limits,
-        namespace: &namespace,
-        namespaces: &NoNamespaces,
-        caller_timeout_ms: 0,
-        schedule_starts_max: usize::MAX,
-        feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
-        request_id_version: 0,
-    };
-    let Step { next, rows, reply, .. } = step(entity, &Input { kind: Some(kind), origin: None }, &at);
+    let Step { next, rows, reply, .. } = step_at(entity, kind, now);
     if let Some(reply::Kind::Rejected(rejection)) = reply.kind {
         assert!(rows.is_empty() && next.is_none() && !rejection.message.is_empty(), "{rejection:?}");
         return Err(rejection.message);

@@ -3,7 +3,7 @@
 #![allow(deprecated, reason = "clients still send deprecated fields")]
 
 use bristlecone_machine::context::NamespaceLookup;
-use bristlecone_machine::{Entity, Limits, Namespace, StepContext, deadline, step};
+use bristlecone_machine::{Entity, Limits, Namespace, Step, StepContext, deadline, step};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, input, reply};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
@@ -24,7 +24,7 @@ use crate::target::{Target, Verdict};
 const NOW: i64 = 1_767_225_600;
 
 #[derive(Debug)]
-pub struct NoNamespaces;
+struct NoNamespaces;
 
 impl NamespaceLookup for NoNamespaces {
     fn id_of(&self, _name: &str) -> Option<String> {
@@ -32,12 +32,12 @@ impl NamespaceLookup for NoNamespaces {
     }
 }
 
-/// Applies an input, and returns the new entity and the reply, or the rejection.
-fn apply(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Rejection> {
+/// Takes a step at a time in Unix nanoseconds, with the default settings.
+pub fn step_at(entity: &Entity, kind: input::Kind, now: i64) -> Step {
     let (limits, namespace) = (Limits::default(), Namespace { name: "default".into(), ..Namespace::default() });
     let at = StepContext {
-        now: bristlecone_machine::time::RealTime(NOW * 1_000_000_000),
-        seed: 1,
+        now: bristlecone_machine::time::RealTime(now),
+        seed: now.unsigned_abs().into(),
         limits: &limits,
         namespace: &namespace,
         namespaces: &NoNamespaces,
@@ -46,7 +46,12 @@ fn apply(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Re
         feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
         request_id_version: 0,
     };
-    let step = step(entity, &Input { kind: Some(kind), origin: None }, &at);
+    step(entity, &Input { kind: Some(kind), origin: None }, &at)
+}
+
+/// Applies an input, and returns the new entity and the reply, or the rejection.
+fn apply(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Rejection> {
+    let step = step_at(entity, kind, NOW * 1_000_000_000);
     match step.reply.kind.expect("every step has a reply") {
         reply::Kind::Rejected(rejection) => Err(rejection),
         reply => Ok((step.next.unwrap_or_else(|| entity.clone()), reply)),

@@ -10,8 +10,9 @@
 //! | Any other change, or a task's start | unless the namespace is held |
 //!
 //! A refusal waits for a metadata read barrier, so none comes from a phase that has ended. A stricter phase is in force
-//! once the shard has been fenced. No fence follows the end of a hold, so the copier's inputs wait for a barrier too.
-//! Otherwise a leader that has not learned of a cutover could let a deposed copier overwrite what has happened since.
+//! once the shard has been fenced. A fence follows the seal, but none follows the commit. So the copier's inputs wait
+//! for a barrier too once the namespace is sealed. Otherwise a leader that has not learned of the commit could let a
+//! deposed copier overwrite what has happened since.
 
 use bristlecone_machine::input::{Properties, Writer};
 use bristlecone_machine::reply::{self, code};
@@ -43,11 +44,13 @@ impl Actor {
             return None;
         }
         let Body::Input { input, respond: ReplyTo::Caller(_) } = &message.body else { return Some(message) };
-        let refused = {
+        let (refused, is_sealed) = {
             let meta = self.ctx.meta.borrow();
-            refusal(meta.namespace_by_id(key.namespace_id()).map(|entry| &**entry), &message.entity, input)
+            let namespace = meta.namespace_by_id(key.namespace_id()).map(|entry| &**entry);
+            let is_sealed = namespace.is_some_and(|entry| entry.record.migration_phase() == Phase::Sealed);
+            (refusal(namespace, &message.entity, input), is_sealed)
         };
-        if !self.passed_barrier && (refused.is_some() || is_from_copier(input)) {
+        if !self.passed_barrier && (refused.is_some() || (is_sealed && is_from_copier(input))) {
             self.await_barrier(key, message);
             return None;
         }

@@ -5,6 +5,7 @@ use bristlecone_proto::entity::{Import, ImportProgress, ImportRun, InspectImport
 use bristlecone_proto::record;
 
 use super::World;
+use crate::shell::store::Store;
 use crate::shell::{Shell, of};
 
 impl World {
@@ -18,7 +19,7 @@ impl World {
         copy.now = self.shell.now;
         for workflow_id in self.shell.workflow_ids() {
             let source = self.shell.with_all_runs(&workflow_id).expect("a listed entity");
-            let copied = copy.store(&workflow_id).map(|store| store.run_ids()).unwrap_or_default();
+            let copied = copy.store(&workflow_id).map(Store::run_ids).unwrap_or_default();
             for run_id in copied.into_iter().filter(|run_id| !source.runs.contains_key(run_id)) {
                 import(copy, &workflow_id, import::Kind::Remove(run_id));
             }
@@ -36,7 +37,7 @@ impl World {
                 let histories = [&self.shell, &*copy].map(|shell| Some(shell.store(&workflow_id)?.batches(run_id)));
                 assert_eq!(histories[0], histories[1], "the history of {run_id}");
                 let entity = copy.with_all_runs(&workflow_id).expect("the copied entity");
-                assert_same(&source.runs[run_id], &entity.runs[run_id]);
+                assert_same(source.runs.get(run_id).expect("the run"), entity.runs.get(run_id).expect("its copy"));
                 assert!(entity.sends.is_empty() && entity.due_callbacks.is_empty(), "a copy sends something");
             }
             let entity = copy.with_all_runs(&workflow_id);

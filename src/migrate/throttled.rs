@@ -1,0 +1,99 @@
+//! A connection that leaves Temporal's capacity to the applications.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::rate_limit::RateLimiter;
+use bristlecone_engine::metadata::Meta;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use crate::temporal::{Call, Temporal, is_transient};
+
+/// The beginnings of the methods that read Temporal's visibility store. By default it allows ten of them per second,
+/// which the applications need too.
+const LISTINGS: [&str; 4] = ["/ListWorkflowExecutions", "/ListSchedules", "/ListWorkerDeployments", "/Count"];
+const CALLS_PER_LISTING: f64 = 100.0;
+const LISTING_RATE_MIN: f64 = 2.0;
+/// The pauses between the attempts of a call.
+const BACKOFF_MS: [u64; 5] = [100, 200, 500, 1_000, 2_000];
+
+/// Limits the rate of calls, and retries those that one of Temporal's own limits rejects.
+#[derive(Debug)]
+pub(crate) struct Throttled {
+    connection: Arc<dyn Temporal>,
+    calls: RateLimiter,
+    listings: RateLimiter,
+    user: User,
+    /// The calls that have succeeded, and the sum of their durations.
+    usage: Mutex<(u32, Duration)>,
+}
+
+/// Who makes the calls.
+#[derive(Debug)]
+pub(crate) enum User {
+    /// It only reads, so any call that fails for a transient reason is retried.
+    Survey,
+    /// The migration or export of the namespace with this id. While applications wait for it, only listings are
+    /// limited.
+    Job(Meta, String),
+}
+
+impl Throttled {
+    /// Allows `rate` calls per second, and at least one.
+    pub fn new(connection: Arc<dyn Temporal>, rate: u32, user: User) -> Self {
+        let (rate, now) = (f64::from(rate.max(1)), Instant::now());
+        let listings = RateLimiter::new((rate / CALLS_PER_LISTING).max(LISTING_RATE_MIN), now);
+        Self { connection, calls: RateLimiter::new(rate, now), listings, user, usage: Mutex::default() }
+    }
+
+    /// Returns how long Temporal has taken for a call, on average.
+    pub fn mean_call_time(&self) -> Duration {
+        let (calls, time) = *self.usage.lock();
+        time / calls.max(1)
+    }
+
+    async fn attempt(&self, call: Call) -> Result<Bytes, Status> {
+        if !self.is_urgent() {
+            self.calls.acquire().await;
+        }
+        if LISTINGS.iter().any(|method| call.path.contains(method)) {
+            self.listings.acquire().await;
+        }
+        let began = Instant::now();
+        let response = self.connection.call(call).await?;
+        let mut usage = self.usage.lock();
+        *usage = (usage.0.saturating_add(1), usage.1.saturating_add(began.elapsed()));
+        Ok(response)
+    }
+
+    fn is_urgent(&self) -> bool {
+        let User::Job(meta, namespace_id) = &self.user else { return false };
+        let view = meta.view();
+        let migration = view.namespace_by_id(namespace_id).and_then(|entry| entry.record.migration.as_deref());
+        migration.is_some_and(|migration| migration.has_paused_schedules || migration.phase().pauses_activities())
+    }
+
+    fn retries(&self, status: &Status) -> bool {
+        is_transient(status) && (status.code() == Code::ResourceExhausted || matches!(self.user, User::Survey))
+    }
+}
+
+impl Temporal for Throttled {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Bytes, Status>> {
+        async move {
+            for pause in BACKOFF_MS {
+                match self.attempt(call.clone()).await {
+                    Err(status) if self.retries(&status) => sleep(Duration::from_millis(pause)).await,
+                    outcome => return outcome,
+                }
+            }
+            self.attempt(call).await
+        }
+        .boxed()
+    }
+}
