@@ -58,7 +58,9 @@ proptest! {
         let mut world = if has_large_runs { World::with_large_runs() } else { World::default() };
         let mut copy = world.destination();
         for (round, ops) in ops.chunks(period).enumerate() {
-            for op in &ops { world.apply(op); }
+            for op in ops {
+                world.apply(op);
+            }
             world.copy_to(&mut copy, round % 2 == 1);
         }
         world.cut_over(copy);
