@@ -102,8 +102,8 @@ struct Upload<'a> {
     next_event_id: i64,
     /// The events of earlier chunks that begin requests to other workflows which have no answer yet.
     pending: Vec<HistoryEvent>,
-    /// The namespaces and workflow ids of the children that the run waits for, by the ids of their first events.
-    children: BTreeMap<i64, (String, String)>,
+    /// The namespaces and first runs of the children that the run waits for, by the ids of their first events.
+    children: BTreeMap<i64, (String, WorkflowExecution)>,
 }
 
 impl<'a> Restorer<'a> {
@@ -210,15 +210,16 @@ impl<'a> Restorer<'a> {
         Ok(())
     }
 
-    /// Returns whether a run exists. An empty namespace is the destination, and an empty run id the current run.
-    async fn exists(&self, namespace: &str, workflow_id: &str, run_id: &str) -> Result<bool, Stop> {
+    /// Returns the id of the first run in a run's chain, or `None` if the run does not exist. An empty namespace is the
+    /// destination, and an empty run id the current run.
+    async fn first_run(&self, namespace: &str, workflow_id: &str, run_id: &str) -> Result<Option<String>, Stop> {
         let request = DescribeWorkflowExecutionRequest {
             namespace: if namespace.is_empty() { &self.rename.to_name } else { namespace }.to_owned(),
             execution: Some(WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() }),
         };
         match retry(async || self.workflows.clone().describe_workflow_execution(request.clone()).await).await {
-            Err(status) if status.code() == Code::NotFound => Ok(false),
-            described => Ok(described.map(|_| true)?),
+            Err(status) if status.code() == Code::NotFound => Ok(None),
+            described => Ok(Some(described?.workflow_execution_info.unwrap_or_default().first_run_id)),
         }
     }
 
@@ -293,8 +294,8 @@ impl Upload<'_> {
         let Some(attributes) = &event.attributes else { return };
         let ended = match attributes {
             A::ChildWorkflowExecutionStartedEventAttributes(it) => {
-                let workflow_id = it.workflow_execution.clone().unwrap_or_default().workflow_id;
-                self.children.insert(it.initiated_event_id, (it.namespace.clone(), workflow_id));
+                let child = it.workflow_execution.clone().unwrap_or_default();
+                self.children.insert(it.initiated_event_id, (it.namespace.clone(), child));
                 return;
             }
             A::ChildWorkflowExecutionCompletedEventAttributes(it) => it.initiated_event_id,
@@ -314,13 +315,16 @@ impl Upload<'_> {
     }
 
     async fn check_children(&self) -> Result<(), Stop> {
-        let mut missing = Vec::new();
-        for (namespace, workflow_id) in self.children.values().filter(|_| self.restorer.needs_children) {
-            if !self.restorer.exists(namespace, workflow_id, "").await? {
+        let (restorer, mut missing) = (self.restorer, Vec::new());
+        for (namespace, child) in self.children.values().filter(|_| restorer.needs_children) {
+            let WorkflowExecution { workflow_id, run_id } = child;
+            // Retention may have deleted the first run of a child that is still open.
+            let is_current = restorer.first_run(namespace, workflow_id, "").await?.as_ref() == Some(run_id);
+            if !is_current && restorer.first_run(namespace, workflow_id, run_id).await?.is_none() {
                 missing.push(workflow_id);
             }
         }
-        if missing.is_empty() || self.restorer.exists("", self.workflow_id, &self.chunk.run_id).await? {
+        if missing.is_empty() || restorer.first_run("", self.workflow_id, &self.chunk.run_id).await?.is_some() {
             return Ok(());
         }
         Err(Stop::Failed(format!(

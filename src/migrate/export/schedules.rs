@@ -52,9 +52,12 @@ impl Export<'_> {
         if !is_equivalent(&wanted, &theirs) {
             return Err(Error::Fatal("it is different in Temporal".into()));
         }
+        // The jitter is set last, so an earlier attempt has sent the patches.
+        let is_patched = theirs.spec.as_ref().is_some_and(|spec| duration_nanos(spec.jitter.as_ref()) > 0);
         let created = described.info.and_then(|info| info.create_time).as_ref().map_or(0, nanos);
         let missed = self.missed_times(definition, head, created).await?;
-        for (number, patch) in self.patches(id, head, &missed).await?.into_iter().enumerate() {
+        let patches = if is_patched { Vec::new() } else { self.patches(id, head, &missed).await? };
+        for (number, patch) in patches.into_iter().enumerate() {
             self.patch(id, &format!("times {number}"), patch).await?;
             // This returns once the patch has been applied.
             theirs = self.describe_schedule(id).await?.schedule.unwrap_or_default();
@@ -62,7 +65,7 @@ impl Export<'_> {
         let mut state = theirs.state.unwrap_or_default();
         // A backfill does not count against the limit.
         let used = if state.limited_actions { missed.len() as i64 } else { 0 };
-        if used > 0 || duration_nanos(jitter.as_ref()) > 0 {
+        if !is_patched && (used > 0 || duration_nanos(jitter.as_ref()) > 0) {
             state.remaining_actions = (state.remaining_actions - used).max(0);
             let update = api::UpdateScheduleRequest {
                 namespace: self.target.name(),

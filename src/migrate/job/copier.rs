@@ -265,7 +265,9 @@ impl Workflow<'_> {
     /// Imports what the copy, which is `known`, lacks of a run.
     async fn copy_run(&self, run: Run, known: &ImportProgress, becomes_current: bool) -> Result<Copied> {
         let mut copied = Copied { unsettled: self.source.unsettled(&run).await?, history_bytes: 0 };
-        let is_same = (known.transitions, known.next_event_id) == (run.transitions, run.next_event_id);
+        // An import that was interrupted between two chunks leaves the copy unsettled, whatever its version.
+        let is_same =
+            !known.is_unsettled && (known.transitions, known.next_event_id) == (run.transitions, run.next_event_id);
         let mut is_waiting = known.is_unsettled;
         let is_recent = run.close_time.is_some_and(|time| nanos(&time) >= self.session.horizon());
         if !run.is_open() && copied.unsettled.is_none() && (self.mark != 0 || is_recent) {

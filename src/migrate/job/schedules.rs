@@ -48,6 +48,8 @@ const RESUME_STEPS_MAX: usize = 8;
 const RECENT_ACTIONS: usize = 10;
 /// The longest former notes. Temporal allows 1,000 bytes in all.
 const NOTES_BYTES_MAX: usize = 900;
+/// How many times Temporal lists in one response.
+const MATCHING_TIMES_MAX: usize = 1_000;
 const IDENTITY: &str = "bristlecone-migrate";
 /// The most schedules in a namespace. Their ids are held in memory.
 const SCHEDULES_MAX: usize = 200_000;
@@ -147,10 +149,9 @@ impl Session<'_> {
                     continue;
                 }
                 // Temporal does not count a backfill towards the limit.
-                let times = affordable(&source, id, &description, missed).await?;
-                let range = times.first().zip(times.last()).map_or([0, 0], |(first, last)| [*first, *last]);
-                state.remaining_actions -= i64::try_from(times.len()).unwrap_or(0);
-                state.notes = notes(BACKFILLING, range, jitter, former);
+                let (count, end) = affordable(&source, id, &description, missed).await?;
+                state.remaining_actions -= i64::try_from(count).unwrap_or(0);
+                state.notes = notes(BACKFILLING, [first, end], jitter, former);
                 self.update(&source, id, description, state, 0).await?;
             } else if let Some((missed, jitter, former)) = parse_notes(BACKFILLING, &notes_now) {
                 removed_jitter = jitter;
@@ -274,7 +275,6 @@ async fn first_missed(
     let earliest = processed.saturating_sub(jitter(description)).max(info.create_time.as_ref().map_or(0, nanos));
     let latest = taken.last().map_or(processed, |last| processed.max(*last));
     let mut first = earliest;
-    // Temporal returns a thousand at most.
     while first < latest {
         let times = matching_times(source, schedule_id, first, latest).await?;
         match times.into_iter().rfind(|time| *time <= processed || taken.contains(time)) {
@@ -299,13 +299,14 @@ fn jitter(description: &DescribeScheduleResponse) -> i64 {
     duration_nanos(description.schedule.as_ref().and_then(|schedule| schedule.spec.as_ref()?.jitter.as_ref()))
 }
 
-/// Returns the times in a range at which a backfill starts a run, as far as the schedule's remaining actions go.
+/// Returns how many runs a backfill of a range may start within the schedule's remaining actions, and where it must end
+/// for that.
 async fn affordable(
     source: &Source,
     schedule_id: &str,
     description: &DescribeScheduleResponse,
     [first, last]: [UnixNanos; 2],
-) -> Result<Vec<UnixNanos>> {
+) -> Result<(usize, UnixNanos)> {
     let (schedule, info) = (description.schedule.clone().unwrap_or_default(), description.info.clone());
     let (is_running, waiting) = info.map_or((false, 0), |it| (!it.running_workflows.is_empty(), it.buffer_size));
     let starts_max = match schedule.policies.unwrap_or_default().overlap_policy() {
@@ -314,15 +315,16 @@ async fn affordable(
         Overlap::BufferOne | Overlap::CancelOther | Overlap::TerminateOther => i64::from(waiting == 0),
     };
     let count = usize::try_from(starts_max.min(state_of(description).remaining_actions)).unwrap_or(0);
+    let count = count.min(MATCHING_TIMES_MAX - 1);
     if first > last || count == 0 {
-        return Ok(Vec::new());
+        return Ok((0, first - NANOS_PER_MS));
     }
-    let mut times = matching_times(source, schedule_id, first - NANOS_PER_MS, last).await?;
-    times.truncate(count);
-    Ok(times)
+    let times = matching_times(source, schedule_id, first - NANOS_PER_MS, last).await?;
+    // The jitter may come back before the backfill ends, and then delays a time until just before the next.
+    Ok((count.min(times.len()), times.get(count).map_or(last, |next| next - NANOS_PER_MS)))
 }
 
-/// Returns the times, with their jitter, that are due after `after` and happen by `last`.
+/// Returns the first [`MATCHING_TIMES_MAX`] times, with their jitter, that are due after `after` and happen by `last`.
 async fn matching_times(source: &Source, id: &str, after: UnixNanos, last: UnixNanos) -> Result<Vec<UnixNanos>> {
     let request = ListScheduleMatchingTimesRequest {
         namespace: source.client().namespace().to_owned(),
@@ -341,8 +343,9 @@ fn backfill([first, last]: [UnixNanos; 2], jitter: i64, former: &str) -> Schedul
     let missed = BackfillRequest { start_time, end_time, ..BackfillRequest::default() };
     let needs_update = former.is_empty() || jitter > 0;
     SchedulePatch {
-        unpause: if needs_update { notes(RESUMED, [first, last], jitter, former) } else { former.to_owned() },
-        backfill_request: Vec::from_iter((0 < first && first <= last).then_some(missed)),
+        // The notes are part of the request id, which must be the same even if two leaders disagree on the range.
+        unpause: if needs_update { notes(RESUMED, [0, 0], jitter, former) } else { former.to_owned() },
+        backfill_request: Vec::from_iter((first <= last).then_some(missed)),
         ..SchedulePatch::default()
     }
 }
