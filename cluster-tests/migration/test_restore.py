@@ -25,6 +25,8 @@ from orders import QUEUE, SLOW_QUEUE, Counter, Invoice, Order, Part
 from orders import counted, events_of, first_task_end, resting_order, worker
 from servers import until
 
+LONELY = "--allow-missing-children"
+
 
 def restore(cluster, source, namespace, *arguments):
     """Returns the numbers of restored and of existing runs and schedules."""
@@ -225,7 +227,7 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
         ([events[0] | {"userMetadata": {"summary": {"data": {"decoded": True}}}}], "encoded payloads"),
     ]:
         bad.write_text(json.dumps({"events": history}))
-        assert problem in cluster.cli("restore", "history", "-n", name, bad, origin, succeeds=False)
+        assert problem in cluster.cli("restore", "history", "-n", name, bad, origin, LONELY, succeeds=False)
     assert (await client.count_workflows()).count == 0
 
     # tctl shortens the values of enums, and the web UI may put the newest event first.
@@ -244,7 +246,7 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
 
     await delete(cluster, client, "order")
     await delete(cluster, client, "order-late")
-    assert restore(cluster, "history", name, files[0], origin, "--allow-missing-children") == (1, 0)
+    assert restore(cluster, "history", name, files[0], origin, LONELY) == (1, 0)
     async with worker(client):
         await client.get_workflow_handle("order").signal(Order.ship)
         with pytest.raises(WorkflowFailureError):

@@ -97,16 +97,22 @@ impl Session<'_> {
                 _ => return Ok(Copied::unsettled("Temporal has not paused it yet")),
             }
         }
-        let processed = undo_pause(&mut description).unwrap_or(now);
+        let processed = undo_pause(&mut description);
+        // A schedule skips a time that was due before `processed`, even if its jitter delays it until afterwards.
+        let before_delayed = match processed.filter(|_| jitter(&description) > 0) {
+            Some(time) => Some(timestamp(first_missed(&source, id, &description, time).await? - NANOS_PER_MS)),
+            None => None,
+        };
         self.mark_started(&description).await?;
         source.check_schedule(id, &description).await?;
-        let (description, processed) = (Some(description), Some(timestamp(processed)));
+        let (description, processed) = (Some(description), Some(timestamp(processed.unwrap_or(now))));
         let mut schedule = ImportSchedule { description, processed, ..ImportSchedule::default() };
         // A cutover copies every schedule again, so earlier copies can do without the rest.
         let phase = self.migration().phase();
         if phase.is_cutting_over() {
             source.complete_schedule(id, &mut schedule).await?;
         }
+        schedule.processed = before_delayed.or(schedule.processed);
         let may_act = phase != Phase::Sealed && has_manual_actions(&schedule);
         match self.ctx.router.import_schedule(entity, mark, schedule).await {
             Ok(()) if may_act => Ok(Copied::unsettled("its triggers and backfills run even while it is paused")),
@@ -257,8 +263,8 @@ fn undo_pause(description: &mut DescribeScheduleResponse) -> Option<UnixNanos> {
     Some(if has_dropped && last > 0 { last } else { processed })
 }
 
-/// Returns where the backfill of a paused schedule begins, which had run up to `processed`. That is after the last of
-/// its times that it has taken, and before the next one would be without jitter.
+/// Returns where the missed times of a paused schedule begin, which had run up to `processed`. That is after the last
+/// time that it has taken, and before the next one would be without jitter.
 async fn first_missed(
     source: &Source,
     schedule_id: &str,
