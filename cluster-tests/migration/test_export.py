@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 
 import pytest
 from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.enums.v1 import WorkerDeploymentVersionStatus as VersionStatus
 from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice import v1 as api
 from temporalio.client import (
@@ -24,12 +25,14 @@ from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSear
 from temporalio.service import RPCError
 from temporalio.worker import Replayer
 
+from calls import OPTIONAL_FEATURES, Calls, child, command, finish
 from harness import NODES, WORKFLOW_OPTIONS, unique
 from orders import QUEUE, SLOW_QUEUE, WORKFLOWS, Counter, Invoice, Nap, Order, Part
 from orders import counted, events_of, first_task_end, resting_order, worker
 from proxy import proxy
 from servers import DEFAULT_SETTINGS, temporal_server, until
 from test_lifecycle import ran_every_second_once
+from test_variety import has_event, parent_of, reset
 
 CUSTOMER = TypedSearchAttributes([SearchAttributePair(SearchAttributeKey.for_keyword("Customer"), "ada")])
 
@@ -42,8 +45,8 @@ async def export(cluster, namespace, temporal, *flags, succeeds=True):
 
 
 def add_customer_attribute(cluster, namespace, *others):
-    command = "operator", "search-attribute", "create", "-n", namespace, "--name=Customer", "--type=Keyword"
-    cluster.temporal(*command, *others)
+    create = "operator", "search-attribute", "create", "-n", namespace, "--name=Customer", "--type=Keyword"
+    cluster.temporal(*create, *others)
 
 
 async def poll_slow_queue(client):
@@ -262,6 +265,83 @@ async def test_what_cannot_move_is_named_before_anything_waits(cluster, temporal
     cluster.rpc("StartActivityExecution", namespace=name, requestId="once", startToCloseTimeout="60s", **start)
     output = await export(cluster, name, temporal, succeeds=False)
     assert 'standalone activities or Nexus operations are open, for example in "lonely"' in output
+
+
+async def test_paused_workflows_and_children_from_before_a_reset_must_be_dealt_with_first(cluster, temporal):
+    cluster.dynamic_config.write_text(json.dumps({key: [{"value": it}] for key, it in OPTIONAL_FEATURES.items()}))
+    name = cluster.create_namespace("orders")
+    here = Calls(await cluster.connect(name))
+    await reset(here, "parent", await parent_of(here, "parent", child("inherited")))
+    await here.start("paused")
+    await here.complete("paused")
+
+    async def is_paused():
+        return await here.PauseWorkflowExecution(workflow_id="paused", request_id="pause")
+
+    await until(is_paused, "the setting")
+    output = await export(cluster, name, temporal, succeeds=False)
+    assert 'cannot import, for example in "paused"' in output and 'in Temporal, for example in "parent"' in output
+
+    await here.UnpauseWorkflowExecution(workflow_id="paused", request_id="unpause")
+    await here.complete("parent", child("own"))
+    await here.complete("inherited", finish())
+    await has_event(here, "parent", "CHILD_WORKFLOW_EXECUTION_COMPLETED")
+    await export(cluster, name, temporal)
+    there = Calls(await temporal.connect(name))
+    await there.complete("paused", finish())
+    await there.complete("own", finish())
+    await has_event(there, "parent", "CHILD_WORKFLOW_EXECUTION_COMPLETED", 2)
+
+
+async def test_deployments_keep_their_state_and_workflows_keep_upgrading(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    here, shop = Calls(await cluster.connect(name)), {"deployment_name": "shop", "identity": "controller"}
+
+    async def complete(calls, build_id, *commands):
+        options = {"deployment_name": "shop", "build_id": build_id, "worker_versioning_mode": 2}
+        task = await calls.poll("upgrading", deployment_options=options)
+        assert task.task_token
+        await calls.respond(task, *commands, deployment_options=options, versioning_behavior=2)
+
+    def promote(calls, build_id):
+        options = {"build_id": build_id, "allow_no_pollers": True, "ignore_missing_task_queues": True}
+        return calls.SetWorkerDeploymentCurrentVersion(**shop, **options)
+
+    for build_id in ["v1", "v2"] * 4:
+        await promote(here, build_id)
+    await here.start("upgrading")
+    await complete(here, "v2", command("continue_as_new_workflow_execution"))
+    await complete(here, "v2")
+    started = (await here.events("upgrading"))[0].workflow_execution_started_event_attributes
+    assert started.inherited_auto_upgrade_info.source_deployment_revision_number > 4
+    v2 = {"deployment_version": {"deployment_name": "shop", "build_id": "v2"}}
+    await here.UpdateWorkerDeploymentVersionMetadata(**v2, upsert_entries={"image": {"data": b"shop:2"}})
+    await here.SetWorkerDeploymentManager(**shop, manager_identity="controller")
+
+    await export(cluster, name, temporal)
+    there = Calls(await temporal.connect(name))
+    info = (await there.DescribeWorkerDeployment(deployment_name="shop")).worker_deployment_info
+    statuses = {it.deployment_version.build_id: VersionStatus.Name(it.status) for it in info.version_summaries}
+    assert {build_id: it.rsplit("_")[-1] for build_id, it in statuses.items()} == {"v1": "DRAINING", "v2": "CURRENT"}
+    assert info.manager_identity == "controller"
+    version = (await there.DescribeWorkerDeploymentVersion(**v2)).worker_deployment_version_info
+    assert version.metadata.entries["image"].data == b"shop:2"
+    await promote(there, "v3")
+    await there.signal("upgrading", "wake")
+    await complete(there, "v3", finish())
+
+
+@pytest.mark.full
+async def test_the_credentials_for_forwarding_can_change_after_an_export(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    here = await cluster.connect(name)
+    with proxy(temporal, api_key="first") as target:
+        await export(cluster, name, target, "--temporal-tls=false", "--temporal-api-key=first")
+        await export(cluster, name, target, "--temporal-tls=false", "--temporal-api-key=wrong", succeeds=False)
+        await here.count_workflows()
+        target.api_key = "second"
+        await export(cluster, name, target, "--temporal-tls=false", "--temporal-api-key=second")
+        await here.count_workflows()
 
 
 async def test_schedules_and_restores_wait_for_an_export(cluster, temporal, tmp_path):

@@ -192,13 +192,14 @@ async def test_temporal_gets_the_migrations_key_and_nothing_from_a_held_cluster(
 
     with proxy(temporal, api_key="first") as source:
         endpoint = "--temporal-address", source.address, "--temporal-tls=false"
-        await migrate(cluster, "start", namespace, *endpoint, "--temporal-api-key=first")
+        await migrate(cluster, "start", namespace, *endpoint, "--temporal-api-key=first", "--rate=77")
         await count()
         source.api_key = "second"
         refusal = await error_of(count())
         assert refusal.status == RPCStatusCode.UNAVAILABLE and "credentials of the migration" in refusal.message
         await migrate(cluster, "start", namespace, *endpoint, "--temporal-api-key=second")
         await count()
+        assert cluster.rpc("ListMigrations", namespace=namespace)["migrations"][0]["migration"]["options"]["rate"] == 77
 
         await asyncio.to_thread(cluster.cli, "cluster", "hold")
         try:

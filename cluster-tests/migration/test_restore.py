@@ -246,6 +246,10 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
 
     await delete(cluster, client, "order")
     await delete(cluster, client, "order-late")
+    # Another run with the child's workflow id would never report to the parent.
+    await client.start_workflow(Part.run, id="order-late", task_queue="nobody")
+    assert '["order-late"]' in cluster.cli("restore", "history", "-n", name, files[0], origin, succeeds=False)
+    await delete(cluster, client, "order-late")
     assert restore(cluster, "history", name, files[0], origin, LONELY) == (1, 0)
     async with worker(client):
         await client.get_workflow_handle("order").signal(Order.ship)

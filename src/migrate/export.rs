@@ -45,8 +45,8 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
-pub use self::target::prepare;
 use self::target::{Stage, Target};
+pub use self::target::{check_access, prepare};
 use crate::job::{Context, RETRY_PAUSE};
 use crate::rename::Rename;
 use crate::temporal::{self, Client};

@@ -22,6 +22,17 @@ pub(crate) struct Rename {
 impl Rename {
     /// Points the event's references to the old namespace at the new one. Those to other namespaces stay.
     pub fn apply(&self, event: &mut HistoryEvent) {
+        if let Some(A::WorkflowExecutionStartedEventAttributes(started)) = &mut event.attributes
+            && self.from_id != self.to_id
+        {
+            // Each namespace counts the revisions of its deployments, and a run ignores any that is below its own.
+            if let Some(inherited) = &mut started.inherited_auto_upgrade_info {
+                inherited.source_deployment_revision_number = 0;
+            }
+            if let Some(declined) = &mut started.declined_target_version_upgrade {
+                declined.revision_number = 0;
+            }
+        }
         for link in &mut event.links {
             if let Some(Variant::WorkflowEvent(linked)) = &mut link.variant
                 && linked.namespace == self.from_name

@@ -45,6 +45,7 @@ pub use self::history::History;
 pub use self::metadata::{Deployment, Metadata};
 pub(crate) use self::metadata::{deployment_changes, queue_change};
 pub use self::run::Run;
+pub(crate) use self::schedule::as_scheduler;
 pub use self::schedule::has_manual_actions;
 use crate::temporal::{self, Client};
 

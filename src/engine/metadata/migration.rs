@@ -198,7 +198,10 @@ fn begin_export(
     now: UnixNanos,
 ) -> Result<(), Rejection> {
     match namespace.migration.as_deref_mut() {
-        Some(known) if known.phase().is_exporting() && known.remote_namespace_id == wanted.remote_namespace_id => {
+        Some(known)
+            if (known.phase().is_exporting() || known.phase() == Phase::Exported)
+                && known.remote_namespace_id == wanted.remote_namespace_id =>
+        {
             (known.endpoint, known.options) = (wanted.endpoint, wanted.options);
         }
         Some(known) if known.phase().is_held() || has_remote_work(known) => return Err(wrong_phase(known, "exported")),

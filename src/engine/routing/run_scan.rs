@@ -17,6 +17,7 @@ use bristlecone_proto::node::scanned_runs::obstacle::Kind;
 use bristlecone_proto::node::scanned_runs::{self, Obstacle};
 use bristlecone_proto::node::{ScanRuns, ScannedRuns, request, response};
 use bristlecone_proto::temporal::api::common::v1::callback::Variant;
+use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::{EntityKind, record};
 use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPEN, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
@@ -228,8 +229,23 @@ impl Scan<'_> {
                 let schedule = loader::entity(self.rows, self.slot, id)?.schedule;
                 Vec::from_iter(schedule.filter(|it| it.head.time_skipping.is_some()).map(|_| Kind::TimeSkipping))
             }
-            EntityKind::Workflow => obstacles_of_run(&self.load(id, run_id)?, self.namespace_id),
+            EntityKind::Workflow => {
+                let run = self.load(id, run_id)?;
+                let mut kinds = obstacles_of_run(&run, self.namespace_id);
+                kinds.extend(self.has_inherited_child(&run)?.then_some(Kind::InheritedChild));
+                kinds
+            }
         })
+    }
+
+    /// Returns whether a run waits for a child from before a reset. That child reports to the run that was reset, and
+    /// no event links that run to this one.
+    fn has_inherited_child(&self, run: &Run) -> std::result::Result<bool, Error> {
+        let oldest = run.children.iter().map(|(_, child)| child.initiated_batch_id).min();
+        let Some((reset, batch_id)) = run.head.reset_start_time.zip(oldest) else { return Ok(false) };
+        let batch = self.rows.get(&Key::history(&run.id, batch_id).encode(self.slot))?;
+        let initiated = batch.and_then(|batch| History::decode(batch).ok()?.events.first()?.event_time);
+        Ok(initiated.is_none_or(|time| nanos(&time) < nanos(&reset)))
     }
 
     fn listing(&self, run_id: &str) -> std::result::Result<(EntityId, record::Visibility), LoadError> {
@@ -280,6 +296,7 @@ fn obstacles_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
         (Kind::OtherNamespace, has_local_caller || has_relative_elsewhere),
         (Kind::LargeHistory, is_large),
         (Kind::RetryWithStartTimeout, activities().any(would_time_out)),
+        (Kind::Paused, run.is_paused()),
     ];
     checks.into_iter().filter_map(|(kind, applies)| applies.then_some(kind)).collect()
 }

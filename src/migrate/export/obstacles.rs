@@ -78,6 +78,12 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
             "activities with a schedule-to-start timeout are being retried, and would time out in Temporal",
             "let them finish",
         ),
+        Kind::Paused => (Ends::Never, "workflows are paused, which Temporal cannot import", "unpause them"),
+        Kind::InheritedChild => (
+            Ends::Never,
+            "workflows wait for a child from before their reset, which would not report to them in Temporal",
+            "let those children finish",
+        ),
         Kind::Quarantine => (Ends::Never, "workflows are quarantined", "release or delete them"),
         Kind::Unspecified => (Ends::Never, "a newer node reports an unknown obstacle", "finish the upgrade"),
     }

@@ -9,30 +9,47 @@
 //! creation, but delayed until after it.
 
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
-use bristlecone_proto::record::{Schedule, ScheduleHead};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::record::{Schedule, ScheduleBuffered, ScheduleHead};
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy as Overlap;
 use bristlecone_proto::temporal::api::schedule::v1::{
-    self as schedule, BackfillRequest, SchedulePatch, TriggerImmediatelyRequest,
+    self as schedule, BackfillRequest, SchedulePatch, ScheduleSpec, ScheduleState, TriggerImmediatelyRequest,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use prost_types::Timestamp;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::settings::IDENTITY;
+use super::target::if_found;
 use super::{Error, Export, Result};
+use crate::source::as_scheduler;
 
 /// Temporal takes all times of a patch in one step if there are fewer than ten.
 const TIMES_PER_PATCH: usize = 9;
+/// The notes of a schedule until the update that gives it its jitter, its remaining actions and its own notes.
+const UNFINISHED: &str = "Being exported from Bristlecone";
 
 impl Export<'_> {
     pub(super) async fn copy_schedule(&self, definition: &Schedule, head: &ScheduleHead) -> Result<()> {
-        let id = &definition.schedule_id;
-        let mut wanted = schedule::Schedule {
-            spec: definition.spec.clone(),
+        let (id, state) = (&definition.schedule_id, head.state.clone().unwrap_or_default());
+        let needs_update = state.limited_actions || jitter(definition) > 0;
+        let notes = if needs_update { UNFINISHED.to_owned() } else { state.notes.clone() };
+        // Temporal runs a backfill whatever the schedule's state, and does not count it against the limit.
+        let (allowed, mut automatic) = (automatic_actions_max(definition, &state), 0);
+        let mut buffered = head.buffered.clone();
+        buffered.retain(|it| {
+            automatic += usize::from(!it.manual);
+            it.manual || automatic <= allowed
+        });
+        let deduct = |from: i64, used: usize| if state.limited_actions { (from - used as i64).max(0) } else { from };
+        let remaining_actions = deduct(state.remaining_actions, automatic.min(allowed));
+        let wanted = schedule::Schedule {
+            spec: definition.spec.clone().map(|spec| ScheduleSpec { jitter: None, ..spec }),
             action: definition.action.clone(),
             policies: definition.policies,
-            state: head.state.clone(),
+            state: Some(ScheduleState { notes, remaining_actions, ..state.clone() }),
         };
-        let jitter = wanted.spec.as_mut().and_then(|spec| spec.jitter.take());
         let create = api::CreateScheduleRequest {
             namespace: self.target.name(),
             schedule_id: id.clone(),
@@ -47,35 +64,43 @@ impl Export<'_> {
             Err(status) if status.code() == tonic::Code::AlreadyExists => {}
             created => created?,
         }
-        let described = self.describe_schedule(id).await?;
-        let mut theirs = described.schedule.unwrap_or_default();
-        if !is_equivalent(&wanted, &theirs) {
+        let mut described = self.describe_schedule(id).await?;
+        if !described.schedule.as_ref().is_some_and(|theirs| is_equivalent(&wanted, theirs)) {
             return Err(Error::Fatal("it is different in Temporal".into()));
         }
-        // The jitter is set last, so an earlier attempt has sent the patches.
-        let is_patched = theirs.spec.as_ref().is_some_and(|spec| duration_nanos(spec.jitter.as_ref()) > 0);
-        let created = described.info.and_then(|info| info.create_time).as_ref().map_or(0, nanos);
-        let missed = self.missed_times(definition, head, created).await?;
-        let patches = if is_patched { Vec::new() } else { self.patches(id, head, &missed).await? };
-        for (number, patch) in patches.into_iter().enumerate() {
-            self.patch(id, &format!("times {number}"), patch).await?;
-            // This returns once the patch has been applied.
-            theirs = self.describe_schedule(id).await?.schedule.unwrap_or_default();
+        if jitter(definition) > 0 && !state.paused && self.is_chasm(id).await? {
+            let problem = "it has jitter, and would skip its next time as a CHASM schedule";
+            let remedy = "turn off history.enableCHASMSchedulerCreation in Temporal, or remove the jitter";
+            return Err(Error::Fatal(format!("{problem}; {remedy}")));
         }
-        let mut state = theirs.state.unwrap_or_default();
-        // A backfill does not count against the limit.
-        let used = if state.limited_actions { missed.len() as i64 } else { 0 };
-        if !is_patched && (used > 0 || duration_nanos(jitter.as_ref()) > 0) {
-            state.remaining_actions = (state.remaining_actions - used).max(0);
+        let created = described.info.as_ref().and_then(|info| info.create_time.as_ref()).map_or(0, nanos);
+        let mut missed = self.missed_times(definition, head, created).await?;
+        missed.truncate(allowed.saturating_sub(automatic));
+        if !needs_update || is_unfinished(&described) {
+            for (number, patch) in self.patches(id, &buffered, &missed).await?.into_iter().enumerate() {
+                self.patch(id, &format!("times {number}"), patch).await?;
+                // This returns once the patch has been applied.
+                described = self.describe_schedule(id).await?;
+            }
+        }
+        // The update has no effect if the schedule has taken an action since it was read.
+        while needs_update && is_unfinished(&described) {
+            let left = described.schedule.and_then(|it| it.state).map_or(0, |it| it.remaining_actions);
+            let state = Some(ScheduleState { remaining_actions: deduct(left, missed.len()), ..state.clone() });
             let update = api::UpdateScheduleRequest {
                 namespace: self.target.name(),
                 schedule_id: id.clone(),
-                schedule: Some(schedule::Schedule { spec: definition.spec.clone(), state: Some(state), ..wanted }),
+                schedule: Some(schedule::Schedule { spec: definition.spec.clone(), state, ..wanted.clone() }),
                 identity: IDENTITY.into(),
-                request_id: self.request_id(id, "update"),
+                request_id: self.request_id(id, &format!("update {:?}", described.conflict_token)),
+                conflict_token: described.conflict_token,
                 ..api::UpdateScheduleRequest::default()
             };
-            self.target.send("UpdateSchedule", &update).await?;
+            match self.target.workflow::<()>("UpdateSchedule", &update).await {
+                Err(status) if status.message().contains("conflict token") => {}
+                updated => updated?,
+            }
+            described = self.describe_schedule(id).await?;
         }
         if !head.backfills.is_empty() {
             // Here a backfill excludes its start time.
@@ -86,6 +111,8 @@ impl Export<'_> {
             let patch = SchedulePatch { backfill_request: unfinished.collect(), ..SchedulePatch::default() };
             self.patch(id, "backfills", patch).await?;
         }
+        let dropped = if state.paused { automatic } else { 0 };
+        self.note("buffered actions of paused schedules", "are dropped, because they would run at once", dropped);
         let message = "are unknown to their schedules in Temporal, so the next action may overlap them";
         self.note("running scheduled workflows", message, head.running.len());
         let mut state = self.state.lock();
@@ -96,23 +123,24 @@ impl Export<'_> {
 
     /// Returns the times that neither side takes by itself.
     async fn missed_times(&self, definition: &Schedule, head: &ScheduleHead, created: i64) -> Result<Vec<Timestamp>> {
-        let state = head.state.clone().unwrap_or_default();
         let window = duration_nanos(definition.policies.as_ref().and_then(|it| it.catchup_window.as_ref()));
-        let taken = [&head.processed, &head.update_time].into_iter().flatten().map(nanos).max().unwrap_or(created);
-        let after = taken.max(created.saturating_sub(window));
-        if state.paused || after >= created {
+        let earliest = created.saturating_sub(window).max(head.update_time.as_ref().map_or(0, nanos));
+        // Jitter may have delayed a time that was due before that.
+        let after = earliest.saturating_sub(jitter(definition)).max(head.processed.as_ref().map_or(created, nanos));
+        if after >= created || head.state.as_ref().is_some_and(|state| state.paused) {
             return Ok(Vec::new());
         }
-        let mut times = self.matching_times(&definition.schedule_id, after, created).await?;
-        if state.limited_actions {
-            times.truncate(usize::try_from(state.remaining_actions).unwrap_or(0));
-        }
-        Ok(times)
+        self.matching_times(&definition.schedule_id, after, created).await
     }
 
     /// Returns the patches that take the buffered actions and then the `missed` times, in order.
-    async fn patches(&self, id: &str, head: &ScheduleHead, missed: &[Timestamp]) -> Result<Vec<SchedulePatch>> {
-        let buffered = head.buffered.iter().map(|it| (it.nominal_time.unwrap_or_default(), it.overlap_policy));
+    async fn patches(
+        &self,
+        id: &str,
+        buffered: &[ScheduleBuffered],
+        missed: &[Timestamp],
+    ) -> Result<Vec<SchedulePatch>> {
+        let buffered = buffered.iter().map(|it| (it.nominal_time.unwrap_or_default(), it.overlap_policy));
         let times = buffered.clone().map(|(time, _)| nanos(&time));
         let in_spec = match times.clone().min().zip(times.max()) {
             Some((first, last)) => self.matching_times(id, first.saturating_sub(NANOS_PER_MS), last).await?,
@@ -148,6 +176,14 @@ impl Export<'_> {
         Ok(times.start_time)
     }
 
+    /// Returns whether Temporal has made the schedule of its newer kind, which is not a workflow.
+    async fn is_chasm(&self, id: &str) -> Result<bool> {
+        let execution = Some(WorkflowExecution { workflow_id: EntityKind::Schedule.encode(id), run_id: String::new() });
+        let request = api::DescribeWorkflowExecutionRequest { namespace: self.target.name(), execution };
+        let described = if_found(self.target.workflow("DescribeWorkflowExecution", &request).await)?;
+        Ok(described.and_then(as_scheduler).is_none())
+    }
+
     async fn describe_schedule(&self, id: &str) -> Result<api::DescribeScheduleResponse> {
         let request = api::DescribeScheduleRequest { namespace: self.target.name(), schedule_id: id.to_owned() };
         Ok(self.target.workflow("DescribeSchedule", &request).await?)
@@ -169,6 +205,26 @@ impl Export<'_> {
         let seed = format!("{}/{id}/{step}", self.rename.to_id);
         uuid::Builder::from_random_bytes(xxh3_128(seed.as_bytes()).to_be_bytes()).into_uuid().to_string()
     }
+}
+
+/// Returns how many actions that are not manual can start if they are all due at once.
+fn automatic_actions_max(definition: &Schedule, state: &ScheduleState) -> usize {
+    let remaining = usize::try_from(state.remaining_actions).unwrap_or(0);
+    match definition.policies.unwrap_or_default().overlap_policy() {
+        _ if state.paused => 0,
+        _ if !state.limited_actions => usize::MAX,
+        Overlap::AllowAll | Overlap::BufferAll => remaining,
+        Overlap::BufferOne => remaining.min(2),
+        Overlap::Unspecified | Overlap::Skip | Overlap::CancelOther | Overlap::TerminateOther => remaining.min(1),
+    }
+}
+
+fn jitter(definition: &Schedule) -> i64 {
+    duration_nanos(definition.spec.as_ref().and_then(|spec| spec.jitter.as_ref()))
+}
+
+fn is_unfinished(described: &api::DescribeScheduleResponse) -> bool {
+    described.schedule.as_ref().and_then(|it| it.state.as_ref()).is_some_and(|state| state.notes == UNFINISHED)
 }
 
 /// Compares what decides when a schedule starts what. Each server fills in other defaults elsewhere.

@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_engine::metadata::deployments::NamespaceDeployments;
+use bristlecone_engine::metadata::deployments::{DeploymentEntry, NamespaceDeployments};
 use bristlecone_machine::retention;
 use bristlecone_machine::time::{duration, duration_nanos};
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::Namespace;
-use bristlecone_proto::temporal::api::deployment::v1::RoutingConfig;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueType;
+use bristlecone_proto::temporal::api::enums::v1::WorkerDeploymentVersionStatus::{Current, Draining, Ramping};
 use bristlecone_proto::temporal::api::namespace::v1::{
     BadBinaries, BadBinaryInfo, NamespaceConfig, UpdateNamespaceInfo,
 };
 use bristlecone_proto::temporal::api::operatorservice::v1 as operator;
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueue};
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
+use bristlecone_proto::temporal::api::workflowservice::v1::set_worker_deployment_manager_request::NewManagerIdentity;
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
 use prost::Message;
 use tokio::time::sleep;
@@ -79,8 +80,7 @@ impl Export<'_> {
         }
         let view = self.ctx.meta.view();
         for deployment in view.deployments(self.id).into_iter().flat_map(NamespaceDeployments::iter) {
-            self.copy_deployment(&deployment.record.name, deployment.record.routing.clone().unwrap_or_default())
-                .await?;
+            self.copy_deployment(deployment).await?;
         }
         for ((_, kind, queue), config) in view.queue_configs().iter().filter(|((id, _, _), _)| id == self.id) {
             let queue_type = match TaskKind::try_from(*kind) {
@@ -125,34 +125,71 @@ impl Export<'_> {
         }
     }
 
-    /// Sets the current and the ramping version. The others come back when their workers poll.
-    async fn copy_deployment(&self, name: &str, routing: RoutingConfig) -> Result<()> {
-        let subject = format!("worker deployment {name:?}");
-        if let Some(current) = routing.current_deployment_version {
+    /// Copies the versions that are current, ramping or draining. The others come back when their workers poll.
+    async fn copy_deployment(&self, deployment: &DeploymentEntry) -> Result<()> {
+        let (name, manager) = (&deployment.record.name, &deployment.record.manager_identity);
+        let (subject, routing) = (format!("worker deployment {name:?}"), deployment.record.routing.clone());
+        let routing = routing.unwrap_or_default();
+        // If an earlier attempt has set the manager, Temporal accepts changes from nobody else.
+        let identity = if manager.is_empty() { IDENTITY } else { manager };
+        let (in_use, idle): (Vec<_>, Vec<_>) =
+            deployment.versions().partition(|it| matches!(it.info.status(), Current | Ramping | Draining));
+        // A version drains only if it has been current. Otherwise it would seem safe to stop its workers.
+        let draining = in_use.iter().filter(|it| it.info.status() == Draining);
+        let mut successive: Vec<String> = draining.map(|it| it.version.build_id.clone()).collect();
+        if routing.current_deployment_version.is_some() || !successive.is_empty() {
+            successive.push(routing.current_deployment_version.unwrap_or_default().build_id);
+        }
+        let is_ramping = routing.ramping_deployment_version.is_some() || routing.ramping_version_percentage > 0.0;
+        let exists = is_ramping || !successive.is_empty();
+        for build_id in successive {
             let request = api::SetWorkerDeploymentCurrentVersionRequest {
                 namespace: self.target.name(),
-                deployment_name: name.to_owned(),
-                build_id: current.build_id,
-                identity: IDENTITY.into(),
+                deployment_name: name.clone(),
+                build_id,
+                identity: identity.into(),
                 ignore_missing_task_queues: true,
                 allow_no_pollers: true,
                 ..Default::default()
             };
             self.change(&subject, "SetWorkerDeploymentCurrentVersion", &request).await?;
         }
-        if routing.ramping_deployment_version.is_some() || routing.ramping_version_percentage > 0.0 {
+        if is_ramping {
             let request = api::SetWorkerDeploymentRampingVersionRequest {
                 namespace: self.target.name(),
-                deployment_name: name.to_owned(),
+                deployment_name: name.clone(),
                 build_id: routing.ramping_deployment_version.unwrap_or_default().build_id,
                 percentage: routing.ramping_version_percentage,
-                identity: IDENTITY.into(),
+                identity: identity.into(),
                 ignore_missing_task_queues: true,
                 allow_no_pollers: true,
                 ..Default::default()
             };
             self.change(&subject, "SetWorkerDeploymentRampingVersion", &request).await?;
         }
+        for version in in_use {
+            let Some(metadata) = version.info.metadata.clone().filter(|it| !it.entries.is_empty()) else { continue };
+            let request = api::UpdateWorkerDeploymentVersionMetadataRequest {
+                namespace: self.target.name(),
+                deployment_version: Some(version.version.clone()),
+                upsert_entries: metadata.entries,
+                identity: identity.into(),
+                ..Default::default()
+            };
+            self.change(&subject, "UpdateWorkerDeploymentVersionMetadata", &request).await?;
+        }
+        if exists && !manager.is_empty() {
+            let request = api::SetWorkerDeploymentManagerRequest {
+                namespace: self.target.name(),
+                deployment_name: name.clone(),
+                new_manager_identity: Some(NewManagerIdentity::ManagerIdentity(manager.clone())),
+                identity: identity.into(),
+                ..Default::default()
+            };
+            self.change(&subject, "SetWorkerDeploymentManager", &request).await?;
+        }
+        let message = "come back when their workers poll, without their metadata";
+        self.note("deployment versions that are inactive or drained", message, idle.len());
         Ok(())
     }
 

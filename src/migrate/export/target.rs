@@ -44,10 +44,22 @@ pub(super) struct Target {
 /// `FAILED_PRECONDITION` with the remedy, or `UNAVAILABLE` if Temporal does not respond.
 pub async fn prepare(client: Client, namespace: &Namespace) -> std::result::Result<String, Rejection> {
     let target = Target::new(client, &namespace.id);
-    target.prepare(namespace).await.map_err(|error| match error {
+    target.prepare(namespace).await.map_err(rejection)
+}
+
+/// Checks that Temporal accepts the client's credentials for its namespace.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` if it does not, or `UNAVAILABLE` if it cannot be reached.
+pub async fn check_access(client: Client) -> std::result::Result<(), Rejection> {
+    Target::new(client, "").describe().await.map(drop).map_err(rejection)
+}
+
+fn rejection(error: Error) -> Rejection {
+    match error {
         Error::Transient(reason) => reply::plain(code::UNAVAILABLE, reason),
         Error::Fatal(reason) => reply::failed_precondition(reason),
-    })
+    }
 }
 
 impl Stage {

@@ -34,6 +34,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 pub use self::fingerprint::Writer;
+pub use self::schedules::undo_cutover_pause;
 use self::session::Session;
 pub use self::status::{sample, summary, warnings};
 use crate::source;

@@ -5,7 +5,8 @@
 //! and its record are one write, and a schedule that its owner paused is never resumed.
 //!
 //! A schedule is resumed without its jitter, which comes back after the backfill. Otherwise it would depend on
-//! Temporal's caches whether it takes a time that is due during the pause, but delayed until after it.
+//! Temporal's caches whether it takes a time that is due during the pause, but delayed until after it. A CHASM schedule
+//! keeps its jitter: it never takes such a time, and would skip its next one if the jitter came back.
 
 use std::collections::BTreeSet;
 
@@ -98,6 +99,10 @@ impl Session<'_> {
             }
         }
         let processed = undo_pause(&mut description);
+        // A CHASM schedule counts the pause as an update, and no time before an update is taken.
+        if let Some((info, processed)) = description.info.as_mut().zip(processed) {
+            info.update_time = info.update_time.map(|time| timestamp(nanos(&time).clamp(0, processed.max(0))));
+        }
         // A schedule skips a time that was due before `processed`, even if its jitter delays it until afterwards.
         let before_delayed = match processed.filter(|_| jitter(&description) > 0) {
             Some(time) => Some(timestamp(first_missed(&source, id, &description, time).await? - NANOS_PER_MS)),
@@ -137,7 +142,8 @@ impl Session<'_> {
             let (mut state, mut unpaused) = (state_of(&description), description.clone());
             let notes_now = if state.paused { String::new() } else { state.notes.clone() };
             if let Some(processed) = undo_pause(&mut unpaused) {
-                removed_jitter = jitter(&description);
+                let keeps_jitter = jitter(&description) == 0 || source.scheduler(id).await?.is_none();
+                removed_jitter = if keeps_jitter { 0 } else { jitter(&description) };
                 // Only the resumed schedule shows where the missed times end.
                 let times = [first_missed(&source, id, &description, processed).await?, self.ctx.clock.wall()];
                 let unpause = notes(RESUMING, times, removed_jitter, &state_of(&unpaused).notes);
@@ -145,7 +151,7 @@ impl Session<'_> {
                     self.patch(&source, id, &description, SchedulePatch { unpause, ..Default::default() }).await?;
                 } else {
                     (state.paused, state.notes) = (false, unpause);
-                    self.update(&source, id, description, state, 0).await?;
+                    self.update(&source, id, description, state, Some(0)).await?;
                 }
             } else if let Some(([first, resumed], jitter, former)) = parse_notes(RESUMING, &notes_now) {
                 removed_jitter = jitter;
@@ -158,16 +164,16 @@ impl Session<'_> {
                 let (count, end) = affordable(&source, id, &description, missed).await?;
                 state.remaining_actions -= i64::try_from(count).unwrap_or(0);
                 state.notes = notes(BACKFILLING, [first, end], jitter, former);
-                self.update(&source, id, description, state, 0).await?;
+                self.update(&source, id, description, state, None).await?;
             } else if let Some((missed, jitter, former)) = parse_notes(BACKFILLING, &notes_now) {
                 removed_jitter = jitter;
                 self.patch(&source, id, &description, backfill(missed, jitter, former)).await?;
             } else if let Some((_, jitter, former)) = parse_notes(RESUMED, &state.notes.clone()) {
                 (removed_jitter, state.notes) = (jitter, former.to_owned());
-                self.update(&source, id, description, state, jitter).await?;
+                self.update(&source, id, description, state, (jitter > 0).then_some(jitter)).await?;
             } else if removed_jitter > 0 && jitter(&description) == 0 {
                 // Its owner has replaced the notes meanwhile.
-                self.update(&source, id, description, state, removed_jitter).await?;
+                self.update(&source, id, description, state, Some(removed_jitter)).await?;
             } else {
                 return Ok(());
             }
@@ -195,20 +201,22 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Replaces a schedule's state and its jitter, in nanoseconds. This has no effect if it has changed since it was
-    /// `known`.
+    /// Replaces a schedule's state, and its jitter if one is given, in nanoseconds. This has no effect if it has
+    /// changed since it was `known`.
     async fn update(
         &self,
         source: &Source,
         schedule_id: &str,
         known: DescribeScheduleResponse,
         state: ScheduleState,
-        jitter: i64,
+        jitter: Option<i64>,
     ) -> Result<()> {
         let request_id = request_id(&(schedule_id, &known.conflict_token, &state));
         let mut schedule = known.schedule.unwrap_or_default();
         schedule.state = Some(state);
-        schedule.spec.get_or_insert_default().jitter = (jitter > 0).then(|| duration(jitter));
+        if let Some(jitter) = jitter {
+            schedule.spec.get_or_insert_default().jitter = (jitter > 0).then(|| duration(jitter));
+        }
         let request = UpdateScheduleRequest {
             namespace: self.name.clone(),
             schedule_id: schedule_id.to_owned(),
@@ -238,6 +246,17 @@ impl Session<'_> {
     }
 }
 
+/// If a cutover has paused a schedule with this state, restores the former state. Returns the time up to which it had
+/// run, and whether it had buffered actions.
+pub fn undo_cutover_pause(state: &mut ScheduleState) -> Option<(UnixNanos, bool)> {
+    let (record, former) = state.notes.strip_prefix(PAUSED).filter(|_| state.paused)?.split_once("):")?;
+    let had_buffer = record.ends_with(BUFFERED);
+    let processed = record.trim_end_matches(BUFFERED).parse::<i64>().ok()?.checked_mul(NANOS_PER_MS)?;
+    state.notes = former.strip_prefix(' ').unwrap_or(former).to_owned();
+    state.paused = false;
+    Some((processed, had_buffer))
+}
+
 /// Returns the notes with which to pause a schedule, and the size of the former ones. Returns `None` if it takes no
 /// further action anyway: Temporal would delete such a schedule when it is resumed.
 fn pause_notes(description: &DescribeScheduleResponse, now: UnixNanos) -> Option<(String, usize)> {
@@ -251,12 +270,7 @@ fn pause_notes(description: &DescribeScheduleResponse, now: UnixNanos) -> Option
 
 /// If a cutover paused the schedule, gives it its former state, and returns the time up to which it had run.
 fn undo_pause(description: &mut DescribeScheduleResponse) -> Option<UnixNanos> {
-    let state = description.schedule.as_mut()?.state.as_mut().filter(|state| state.paused)?;
-    let (record, former) = state.notes.strip_prefix(PAUSED)?.split_once("):")?;
-    let had_buffer = record.ends_with(BUFFERED);
-    let processed = record.trim_end_matches(BUFFERED).parse::<i64>().ok()?.checked_mul(NANOS_PER_MS)?;
-    state.notes = former.strip_prefix(' ').unwrap_or(former).to_owned();
-    state.paused = false;
+    let (processed, had_buffer) = undo_cutover_pause(description.schedule.as_mut()?.state.as_mut()?)?;
     // A paused schedule drops its waiting actions when the running one ends, so their times are due again.
     let has_dropped = had_buffer && description.info.as_ref().is_some_and(|info| info.buffer_size == 0);
     let last = last_action(description);
@@ -280,7 +294,8 @@ async fn first_missed(
     let taken: BTreeSet<UnixNanos> = taken.collect();
     let earliest = processed.saturating_sub(jitter(description)).max(info.create_time.as_ref().map_or(0, nanos));
     let latest = taken.last().map_or(processed, |last| processed.max(*last));
-    let mut first = earliest;
+    // An earlier rollback has backfilled its times without their jitter, so the listing below lacks them.
+    let mut first = earliest.max(taken.range(..=processed).rfind(|time| is_of_spec(**time)).copied().unwrap_or(0));
     while first < latest {
         let times = matching_times(source, schedule_id, first, latest).await?;
         match times.into_iter().rfind(|time| *time <= processed || taken.contains(time)) {
@@ -295,10 +310,15 @@ async fn first_missed(
 fn last_missed(description: &DescribeScheduleResponse, first: UnixNanos, resumed: UnixNanos) -> UnixNanos {
     let info = description.info.clone().unwrap_or_default();
     let recent = info.recent_actions.iter().filter_map(|action| action.schedule_time.as_ref().map(nanos));
-    // The times of a spec are whole seconds, unlike those of triggers.
-    let since: Vec<UnixNanos> = recent.filter(|time| *time >= first && time % (1_000 * NANOS_PER_MS) == 0).collect();
+    let is_regular = |time: UnixNanos| is_of_spec(time) || (jitter(description) > 0 && time > resumed);
+    let since: Vec<UnixNanos> = recent.filter(|time| *time >= first && is_regular(*time)).collect();
     let next = since.iter().copied().chain(info.future_action_times.first().map(nanos)).min();
     next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS)
+}
+
+/// Without jitter, the times of a spec are whole seconds, unlike those of triggers.
+fn is_of_spec(time: UnixNanos) -> bool {
+    time % (1_000 * NANOS_PER_MS) == 0
 }
 
 fn jitter(description: &DescribeScheduleResponse) -> i64 {

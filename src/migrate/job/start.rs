@@ -48,7 +48,9 @@ impl Context {
                 .await
                 .map_err(|_| unreadable("it did not respond in time".into()))?
                 .map_err(|error: source::Error| unreadable(error.to_string()))?;
-        let rate = if request.rate == 0 { RATE_DEFAULT } else { request.rate };
+        let running = local.as_ref().filter(|local| local.migration_phase().is_importing());
+        let known_rate = running.and_then(|local| Some(local.migration.as_ref()?.options?.rate));
+        let rate = if request.rate == 0 { known_rate.unwrap_or(RATE_DEFAULT) } else { request.rate };
         let options = Some(Options { rate, uses_public_api: request.public_api, ..Options::default() });
         let migration = Migration { endpoint: Some(endpoint), options, ..Migration::default() };
         let namespace = Namespace {

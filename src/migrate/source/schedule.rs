@@ -15,8 +15,9 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::schedule::v1::schedule_action::Action;
 use bristlecone_proto::temporal::api::schedule::v1::{ScheduleActionResult, ScheduleInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    DescribeScheduleRequest, DescribeScheduleResponse, GetWorkflowExecutionHistoryRequest,
-    GetWorkflowExecutionHistoryResponse, ListSchedulesRequest, ListSchedulesResponse, SignalWorkflowExecutionRequest,
+    DescribeScheduleRequest, DescribeScheduleResponse, DescribeWorkflowExecutionResponse,
+    GetWorkflowExecutionHistoryRequest, GetWorkflowExecutionHistoryResponse, ListSchedulesRequest,
+    ListSchedulesResponse, SignalWorkflowExecutionRequest,
 };
 use bytes::Bytes;
 use tonic::Status;
@@ -32,6 +33,12 @@ const ON_TIME_NANOS: i64 = 5_000 * NANOS_PER_MS;
 /// Returns whether Temporal may start actions of this schedule even while it is paused.
 pub fn has_manual_actions(schedule: &ImportSchedule) -> bool {
     !schedule.backfills.is_empty() || schedule.buffered.iter().any(|action| action.manual)
+}
+
+/// Returns the described run if it runs a schedule, and does not just reserve the id for a CHASM schedule.
+pub(crate) fn as_scheduler(described: DescribeWorkflowExecutionResponse) -> Option<WorkflowExecution> {
+    let run = described.workflow_execution_info.filter(|run| run.close_time.is_none())?;
+    run.execution.filter(|_| run.r#type.is_some_and(|kind| kind.name == SCHEDULER_TYPE))
 }
 
 impl Source {
@@ -72,7 +79,7 @@ impl Source {
     /// A call failed, or they could not.
     pub async fn check_schedule(&self, id: &str, description: &DescribeScheduleResponse) -> Result<()> {
         match description.info.as_ref().filter(|info| info.buffer_size > 0) {
-            Some(info) => self.scheduler(id, info).await.map(drop),
+            Some(info) => self.scheduler(id).await?.map_or_else(|| hidden(id, info), |_| Ok(())),
             None => Ok(()),
         }
     }
@@ -129,8 +136,8 @@ impl Source {
         // An unfinished backfill has buffered, skipped or started some of its actions.
         let may_have_work =
             info.buffer_size > 0 || info.overlap_skipped > 0 || info.recent_actions.iter().any(is_off_time);
-        let scheduler = if may_have_work { self.scheduler(id, info).await? } else { None };
-        let Some(scheduler) = scheduler else { return Ok(wire::ScheduleState::default()) };
+        let scheduler = if may_have_work { self.scheduler(id).await? } else { None };
+        let Some(scheduler) = scheduler else { return hidden(id, info).map(|()| wire::ScheduleState::default()) };
         let signal = SignalWorkflowExecutionRequest {
             namespace: self.name(),
             workflow_execution: Some(scheduler.clone()),
@@ -156,15 +163,10 @@ impl Source {
         }
     }
 
-    /// Returns the run behind a schedule. Temporal's newer kind of schedule has none.
-    async fn scheduler(&self, id: &str, info: &ScheduleInfo) -> Result<Option<WorkflowExecution>> {
+    /// Returns the run behind a schedule. A CHASM schedule has none.
+    pub(crate) async fn scheduler(&self, id: &str) -> Result<Option<WorkflowExecution>> {
         let execution = WorkflowExecution { workflow_id: EntityKind::Schedule.encode(id), run_id: String::new() };
-        let run = self.describe(execution).await?.and_then(|described| described.workflow_execution_info);
-        let run = run.filter(|run| run.close_time.is_none());
-        match run.filter(|run| run.r#type.as_ref().is_some_and(|kind| kind.name == SCHEDULER_TYPE)) {
-            Some(run) => Ok(run.execution),
-            None => hidden(id, info).map(|()| None),
-        }
+        Ok(self.describe(execution).await?.and_then(as_scheduler))
     }
 
     /// Returns what the latest workflow was given, updated with the outcome of its last run if that has closed.

@@ -1,5 +1,5 @@
 //! `ExportNamespace` prepares the namespace in Temporal and records the export. The job on the metadata leader does the
-//! rest.
+//! rest. A repeated call changes the credentials, also for the forwarding after the export.
 
 use bristlecone_machine::reply;
 use bristlecone_migrate::export;
@@ -40,7 +40,11 @@ pub(crate) async fn export_namespace(
     let is_same = |it: &&Migration| it.address() == endpoint.address && it.remote_namespace == remote_namespace;
     let dialed = admin.migrations.dialer.dial(&endpoint).map_err(|error| reply::invalid_argument(error.message()))?;
     let remote_namespace_id = match namespace.migration.as_deref().filter(is_same) {
-        Some(done) if done.phase() == Phase::Exported => return Ok(status(namespace)),
+        Some(done) if done.phase() == Phase::Exported => {
+            // Calls are being forwarded, so credentials that do not work must not replace the old ones.
+            export::check_access(Client::new(dialed, &remote_namespace)).await?;
+            done.remote_namespace_id.clone()
+        }
         Some(running) if running.phase().is_exporting() => running.remote_namespace_id.clone(),
         _ => {
             if let Some(other) = view.namespaces().find(|entry| export::is_unfinished(entry.record.migration_phase())) {

@@ -1,5 +1,6 @@
 //! `UpdateSchedule` replaces a schedule's definition and keeps its record of past actions.
 
+use bristlecone_migrate::job::undo_cutover_pause;
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateScheduleRequest, UpdateScheduleResponse};
 
 use crate::frontend::{Call, Frontend, Result, check, schedules};
@@ -13,6 +14,10 @@ pub async fn handle(
     frontend.check_request_id(&request.request_id)?;
     check::annotate_types(request.search_attributes.as_mut(), &namespace);
     schedules::annotate_types(request.schedule.as_mut(), &namespace);
+    // A client sends back the state that it has read, which may have been in Temporal during a cutover.
+    if let Some(state) = request.schedule.as_mut().and_then(|schedule| schedule.state.as_mut()) {
+        undo_cutover_pause(state);
+    }
     frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(UpdateScheduleResponse {})
 }
