@@ -112,8 +112,8 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
         await migrate("export", "--temporal-address", temporal.address, "--rate=1000")
         moved_back = time.time()
         await everyone("wait")
-        balancer.switch(temporal.address)
-        await everyone("stop")
+        with balancer.draining(temporal.address):
+            await everyone("wait", "stop")
 
         await asyncio.gather(*(check_fees(client, name, each, moved_back) for name, each in applications.items()))
         runs = [run async for run in client.list_workflows()]

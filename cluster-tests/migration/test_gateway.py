@@ -222,6 +222,9 @@ async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, t
     await client.start_workflow("Manual", id="thinking", task_queue="thinking", task_timeout=timedelta(minutes=2))
     thinking = await poll(client, "workflow", "thinking")
     later = asyncio.create_task(poll(client, "workflow", "later"))
+    sticky = {"name": "sticky", "kind": "TASK_QUEUE_KIND_STICKY", "normal_name": "later"}
+    sticky = api.PollWorkflowTaskQueueRequest(namespace=namespace, task_queue=sticky)
+    sticky = asyncio.create_task(service.poll_workflow_task_queue(sticky, **LONG))
 
     paged = await client.start_workflow("Idle", id="paged", task_queue="none")
     for number in range(4):
@@ -254,6 +257,8 @@ async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, t
         followed = asyncio.create_task(follow())
         await basket.signal(Basket.add, "before")
         await migrate(cluster, "cutover", namespace, *CUTOVER, "--watch=1m")
+        # Otherwise it would wait for a minute, and a Go worker might poll nothing else meanwhile.
+        assert not (await asyncio.wait_for(sticky, 30)).task_token
         assert len((await service.list_workflow_executions(runs)).executions) == 1
         older = await service.get_workflow_execution_history_reverse(backwards)
         assert older.history.events[0].event_id == newest.history.events[-1].event_id - 1

@@ -26,9 +26,11 @@ use bristlecone_machine::reply::{code, failed_precondition, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use bytes::Bytes;
 use futures::FutureExt;
+use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
 
 pub(super) use self::connections::Connections;
@@ -145,6 +147,7 @@ impl Passage {
         let mut ended = pin!(self.ended(waiter));
         // Stale metadata must not cause a final rejection.
         let mut is_current = false;
+        let mut was_forwarded = false;
         loop {
             // Counted before the phase is read, so that a cutover that has changed the phase waits for this call.
             let is_counted = kind.is_poll() || (kind.is_write() && !may_wait);
@@ -152,6 +155,7 @@ impl Passage {
                 is_counted.then(|| self.frontend.metadata().forwarded().begin(&self.namespace_id, kind.is_poll()));
             let Some(namespace) = self.namespace() else { return Ok(None) };
             let answer = match self.route(&namespace.record) {
+                Route::Here if was_forwarded => return Ok(self.response_at_handover()),
                 Route::Here => return Ok(None),
                 Route::Refuse(rejection) if is_current => return Err(rejection),
                 Route::Refuse(_) => {
@@ -164,8 +168,12 @@ impl Passage {
                     drop(counted);
                     count("queued");
                     tokio::select! {
-                        () = self.wait_while(|namespace| self.route(namespace) == Route::Queue) => continue,
+                        () = self.wait_while(|namespace| self.route(namespace) == Route::Queue) => {}
                         outcome = &mut ended => return outcome,
+                    }
+                    match self.response_at_handover() {
+                        Some(response) => return Ok(Some(response)),
+                        None => continue,
                     }
                 }
                 // A write or an authorized poll is never abandoned: its response may be all that reports its effect.
@@ -183,13 +191,14 @@ impl Passage {
                     outcome = &mut ended => return outcome,
                 },
             };
+            was_forwarded = true;
             let pause = match answer {
                 Answer::Final(Err(rejection)) if self.pending.is_some() && is_transient(&rejection) => RETRY_PAUSE,
                 Answer::Final(outcome) => return outcome.map(Some),
                 Answer::Again => Duration::ZERO,
                 Answer::Superseded => {
                     count("repeated");
-                    return Ok(None);
+                    return Ok(self.response_at_handover());
                 }
             };
             tokio::select! {
@@ -198,6 +207,14 @@ impl Passage {
                 () = sleep(pause) => {}
             }
         }
+    }
+
+    /// Returns the response of a call that must not continue once the owner may have changed: a poll of a sticky queue.
+    /// Its backlog does not move, and the Go SDK polls no other queue until a response says that the backlog is gone.
+    fn response_at_handover(&self) -> Option<Bytes> {
+        let request = (self.rpc.name == "PollWorkflowTaskQueue").then(|| self.request.clone())?;
+        let queue = api::PollWorkflowTaskQueueRequest::decode(request).ok()?.task_queue?;
+        (queue.kind() == TaskQueueKind::Sticky).then(Bytes::new)
     }
 
     /// Completes when the call must stop waiting, with what its caller gets then.

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use super::{Result, Source, TASK_QUEUES_MAX, blocker, is_closed, unless_unimplemented, warning};
 
 /// The runs that listings hide, apart from those behind schedules and deployments.
-const HIDDEN_RUNS: &str = "TemporalNamespaceDivision IS NOT NULL AND \
-                           TemporalNamespaceDivision NOT IN ('TemporalScheduler', 'TemporalWorkerDeployment')";
+const HIDDEN_RUNS: &str = "TemporalNamespaceDivision IS NOT NULL AND TemporalNamespaceDivision NOT IN \
+                           ('TemporalScheduler', 'TemporalSchedulerSentinel', 'TemporalWorkerDeployment')";
 /// The most runs of one kind that are named.
 const NAMED_RUNS_MAX: usize = 20;
 
