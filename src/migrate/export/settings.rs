@@ -130,7 +130,7 @@ impl Export<'_> {
         let (name, manager) = (&deployment.record.name, &deployment.record.manager_identity);
         let (subject, routing) = (format!("worker deployment {name:?}"), deployment.record.routing.clone());
         let routing = routing.unwrap_or_default();
-        // If an earlier attempt has set the manager, Temporal accepts changes from nobody else.
+        // If an earlier attempt has set the manager, Temporal accepts changes only from that identity.
         let identity = if manager.is_empty() { IDENTITY } else { manager };
         let (in_use, idle): (Vec<_>, Vec<_>) =
             deployment.versions().partition(|it| matches!(it.info.status(), Current | Ramping | Draining));
