@@ -32,7 +32,7 @@ export function start(routes) {
     outlet.leave();
     replace(screen, user ? layout.element : signInPage({ expired, onSignedIn: showScreen }));
     if (user) outlet.render();
-    else screen.querySelector('input').focus();
+    else screen.querySelector('input')?.focus();
   };
   const checkSession = async () => {
     try {
@@ -52,7 +52,8 @@ export function start(routes) {
   routerEvents.addEventListener('navigate', () => user && outlet.render());
   const checkNow = poll(checkSession, SESSION_POLL_MS, new AbortController().signal);
   // Only the session decides on signing out. A call that is merely forbidden must not lead to the sign-in page.
-  apiEvents.addEventListener('failure', ({ detail }) => {
+  apiEvents.addEventListener('failure', (event) => {
+    const { detail } = /** @type {CustomEvent} */ (event);
     if (detail.status === 401 || detail.code === Code.UNAUTHENTICATED) checkNow();
   });
 }

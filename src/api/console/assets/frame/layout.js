@@ -25,9 +25,11 @@ export function createLayout() {
   const top = h('header', { class: 'top' });
   const banner = h('div', { class: 'banner', role: 'status', 'aria-label': 'Node health' });
   const codec = h('div', { class: 'banner', role: 'status', 'aria-label': 'Codec server' });
-  codecEvents.addEventListener('failure', ({ detail }) => patch(codec, codecNotice(detail)));
+  codecEvents.addEventListener('failure', (event) =>
+    patch(codec, codecNotice(/** @type {CustomEvent} */ (event).detail)));
   const main = h('main', { tabindex: -1 });
   const skip = button('Skip to content', { class: 'skip', onclick: () => main.focus() });
+  /** @type {{section?: string, namespace?: string}} */
   const place = {};
   return {
     element: h('div', { class: 'frame' }, skip, side, h('div', { class: 'content' }, top, banner, codec, main)),
@@ -49,6 +51,7 @@ export function applyTheme() {
   document.documentElement.dataset.theme = preference('theme', 'system');
 }
 
+/** @param {{section?: string, namespace?: string}} place */
 function navigation({ section: current, namespace }) {
   const link = (section) => h('a', {
     href: sectionHref(section, namespace), title: section.label, 'aria-current': section.id === current ? 'page' : null,

@@ -5,12 +5,15 @@ import { h, replace } from '../lib/dom.js';
 import { currentSegments, href, match, reload } from '../lib/router.js';
 import { emptyState, errorState, pageHeader, setTitle } from '../lib/ui.js';
 
+/** @import { Failure } from '../lib/api.js' */
+
 // After one of these, the arrival of content no longer scrolls the page.
 const INPUT_EVENTS = ['wheel', 'keydown', 'pointerdown'];
 const styles = new Map();
 
 /** Returns `{render, leave}`, which show the current URL's page in `layout.main` and stop it. */
 export function createOutlet(routes, layout) {
+  /** @type {AbortController|null} */
   let controller = null;
   let version;
   const leave = () => {
@@ -23,7 +26,7 @@ export function createOutlet(routes, layout) {
     // After an upgrade, modules that are not loaded yet may not fit those that are.
     version ??= session().version;
     if (version !== session().version) return location.reload();
-    const focusName = document.activeElement?.dataset?.focus;
+    const focusName = /** @type {HTMLElement|null} */ (document.activeElement)?.dataset?.focus;
     const isFirst = controller === null;
     leave();
     controller = new AbortController();
@@ -58,7 +61,7 @@ async function renderPage(route, root, params, signal) {
     if (signal.aborted) return;
     setTitle('Error');
     replace(root, errorState(error, { retry, title: retry === reload ? undefined : 'This page could not be loaded' }));
-    if (retry === reload && error.name !== 'ApiError') reportError(error);
+    if (retry === reload && /** @type {Failure} */ (error).name !== 'ApiError') reportError(error);
   }
 }
 

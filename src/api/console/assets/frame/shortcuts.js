@@ -18,6 +18,7 @@ const ACTIONS = [
 
 /** Handles shortcuts while `layout` is shown, except in form controls and dialogs. */
 export function listenForShortcuts(layout) {
+  /** @type {string|null} */
   let previous = null;
   document.addEventListener('keydown', (event) => {
     const follows = previous;

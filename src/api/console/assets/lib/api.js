@@ -1,5 +1,18 @@
 // Calls to the node that served the console, and the user's session and roles.
 
+/** @typedef {Record<string, any>} Message A message of the API in proto JSON. Its fields are not type-checked. */
+
+/** @typedef {Error & Partial<ApiError>} Failure A caught error, which may be an `ApiError`. */
+
+/** @typedef {{signal?: AbortSignal, timeoutMs?: number}} CallOptions */
+
+/**
+ * @typedef {{authRequired: boolean, signedIn: boolean, subject?: string, method?: string, permissions: string[],
+ *   sso?: boolean, codecEndpoint?: string, version?: string, nodeId?: string, held?: boolean, unreadyReason?: string,
+ *   codecAuth?: {cookies: boolean, token: boolean}, codecToken?: string, reason?: string}} Session
+ * `reason` says why a credential is no longer accepted.
+ */
+
 const DEFAULT_TIMEOUT_MS = 30_000;
 // The `Date` header has whole seconds and takes time to arrive, so a smaller difference means nothing.
 const CLOCK_TOLERANCE_MS = 5000;
@@ -19,11 +32,16 @@ export const Code = Object.freeze({
 /** Emits `failure` with the `ApiError` of each failed RPC as its `detail`. */
 export const apiEvents = new EventTarget();
 
+/** @type {Session} */
 let current = { authRequired: true, signedIn: false, permissions: [] };
 let clockOffsetMs = 0;
 
 /** A failed call. `status` is the HTTP status, or 0 if there was no response. */
 export class ApiError extends Error {
+  /**
+   * @param {string} message
+   * @param {{code?: number, status?: number, details?: Message[]}} [options]
+   */
   constructor(message, { code = Code.UNKNOWN, status = 0, details = [] } = {}) {
     super(message);
     this.name = 'ApiError';
@@ -34,7 +52,9 @@ export class ApiError extends Error {
 
   /** True if the same call may succeed later. A write that failed in this way may have taken effect. */
   get transient() {
-    return [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED].includes(this.code);
+    /** @type {number[]} */
+    const codes = [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED];
+    return codes.includes(this.code);
   }
 }
 
@@ -42,8 +62,8 @@ export class ApiError extends Error {
  * Calls a method of the workflow, operator or admin service. Messages are canonical proto JSON: fields with default
  * values are absent, 64-bit integers are strings and bytes are base64.
  * @param {string} method such as `DescribeWorkflowExecution`
- * @param {Object} [request]
- * @param {{signal?: AbortSignal, timeoutMs?: number}} [options] the default timeout is 30 s
+ * @param {Message} [request]
+ * @param {CallOptions} [options] the default timeout is 30 s
  * @returns {Promise<Object>}
  * @throws {ApiError} or the signal's `AbortError`, which a page may leave uncaught
  */
@@ -56,13 +76,7 @@ export async function rpc(method, request = {}, options = {}) {
   }
 }
 
-/**
- * Returns the session as last loaded. It is loaded before any page renders.
- * @returns {{authRequired: boolean, signedIn: boolean, subject?: string, method?: string, permissions: string[],
- *   sso?: boolean, codecEndpoint?: string, version?: string, nodeId?: string, held?: boolean, unreadyReason?: string,
- *   codecAuth?: {cookies: boolean, token: boolean}, codecToken?: string, reason?: string}}
- *   `reason` says why a credential is no longer accepted
- */
+/** Returns the session as last loaded. It is loaded before any page renders. */
 export function session() {
   return current;
 }
@@ -100,7 +114,11 @@ export function can(namespace, role) {
   return sufficient.some((held) => [namespace, CLUSTER].some((at) => current.permissions.includes(`${at}:${held}`)));
 }
 
-/** Returns why the user may not do what needs `role`, or `null` if they may. Pass it as a button's `disabled`. */
+/**
+ * Returns why the user may not do what needs `role`, or `null` if they may. Pass it as a button's `disabled`.
+ * @param {string} namespace
+ * @param {'read'|'write'|'admin'} role
+ */
 export function denied(namespace, role) {
   if (can(namespace, role)) return null;
   return `Needs the ${role} role ${namespace === CLUSTER ? 'for the cluster' : `in namespace ${namespace}`}`;
@@ -141,6 +159,13 @@ export function isAbort(error) {
   return error?.name === 'AbortError';
 }
 
+/**
+ * @param {'GET'|'POST'|'DELETE'} method
+ * @param {string} path
+ * @param {Message|undefined} body
+ * @param {CallOptions} options
+ * @returns {Promise<any>} the parsed JSON
+ */
 async function send(method, path, body, { signal, timeoutMs = DEFAULT_TIMEOUT_MS }) {
   const timeout = AbortSignal.timeout(timeoutMs);
   let response, text;
@@ -165,6 +190,7 @@ async function send(method, path, body, { signal, timeoutMs = DEFAULT_TIMEOUT_MS
 }
 
 function parseResponse({ ok, status }, text) {
+  /** @type {Message|null} */
   let body = null;
   try {
     body = JSON.parse(text || '{}');

@@ -2,6 +2,8 @@
 
 import { session } from './api.js';
 
+/** @import { Message } from './api.js' */
+
 const TIMEOUT_MS = 10_000;
 
 /**
@@ -13,9 +15,11 @@ export const codecEvents = new EventTarget();
 /**
  * Passes payloads through the codec server, or returns them as they are if there is none.
  * @param {'encode'|'decode'} direction
+ * @param {Message[]} payloads
+ * @param {{namespace: string, signal?: AbortSignal}} options
  * @throws {Error} if the codec server fails
  */
-export async function applyCodec(direction, payloads, { namespace, signal } = {}) {
+export async function applyCodec(direction, payloads, { namespace, signal }) {
   const { codecEndpoint: endpoint, codecAuth } = session();
   if (!endpoint || payloads.length === 0) return payloads;
   const base = endpoint.replace(/\/$/, '').replace(/\{namespace\}|%7Bnamespace%7D/, encodeURIComponent(namespace));

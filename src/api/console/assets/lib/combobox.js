@@ -7,7 +7,7 @@ let nextId = 0;
 /**
  * Adds suggestions to `input`. Returns `{element, update}`, where `update()` asks for suggestions again.
  * @param {HTMLInputElement} input
- * @param {{suggest: () => {label: string, detail?: string}[], choose: (option) => void, inline?: boolean}} options
+ * @param {{suggest: () => {label: string, detail?: string|null}[], choose: (option) => void, inline?: boolean}} options
  *   an `inline` list is always shown, and Enter takes its first option. Otherwise it opens on typing or arrow down
  */
 export function combobox(input, { suggest, choose, inline = false }) {
@@ -22,7 +22,7 @@ export function combobox(input, { suggest, choose, inline = false }) {
 
   const activate = (index) => {
     active = index;
-    [...list.children].forEach((item, at) => item.setAttribute('aria-selected', at === active));
+    [...list.children].forEach((item, at) => item.setAttribute('aria-selected', String(at === active)));
     list.children[active]?.scrollIntoView({ block: 'nearest' });
     input.setAttribute('aria-activedescendant', list.children[active]?.id ?? '');
   };
@@ -32,7 +32,7 @@ export function combobox(input, { suggest, choose, inline = false }) {
       h('li', { id: `${id}-${index}`, role: 'option', onclick: () => choose(option) },
         h('span', { class: 'truncate' }, option.label), ' ', h('span', { class: 'hint nowrap' }, option.detail))));
     list.hidden = options.length === 0;
-    input.setAttribute('aria-expanded', !list.hidden);
+    input.setAttribute('aria-expanded', String(!list.hidden));
     activate(inline && !list.hidden ? 0 : -1);
   };
   const update = () => show(suggest());
@@ -52,7 +52,7 @@ export function combobox(input, { suggest, choose, inline = false }) {
     else return;
     event.preventDefault();
   });
-  const attributes = { role: 'combobox', 'aria-controls': id, 'aria-autocomplete': 'list', 'aria-expanded': false };
+  const attributes = { role: 'combobox', 'aria-controls': id, 'aria-autocomplete': 'list', 'aria-expanded': 'false' };
   for (const [name, value] of Object.entries(attributes)) input.setAttribute(name, value);
   Object.assign(input, { autocomplete: 'off', spellcheck: false });
   return { element: h('div', { class: ['combobox', inline && 'inline'] }, input, list), update };

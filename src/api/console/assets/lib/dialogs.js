@@ -4,12 +4,14 @@ import { h, replace } from './dom.js';
 import { errorText } from './states.js';
 import { button, notice } from './widgets.js';
 
+/** @import { Child } from './dom.js' */
+
 /**
  * @typedef {Object} Field
  * @property {string} name the key of its value
  * @property {string} label
- * @property {'text'|'password'|'number'|'datetime-local'|'textarea'|'select'|'checkbox'} [type]
- * @property {string|boolean} [value] the initial value
+ * @property {'text'|'password'|'number'|'datetime-local'|'textarea'|'select'|'checkbox'|'file'} [type]
+ * @property {string|number|boolean} [value] the initial value
  * @property {(string|{value: string, label: string})[]} [options] the choices of a select, or suggestions for text
  * @property {boolean} [required]
  * @property {string} [placeholder]
@@ -17,11 +19,26 @@ import { button, notice } from './widgets.js';
  * @property {string} [section] the title of a collapsed group at the end of the form. Its fields must be optional
  * @property {(values: Object) => boolean} [shownIf] whether the field applies, given the form's values
  * @property {boolean} [half] whether it shares its line with a neighbor, in a wide dialog
+ * @property {boolean} [autofocus] this and the following properties are passed on to the control
+ * @property {boolean} [disabled]
+ * @property {string} [accept]
+ * @property {string} [list]
+ * @property {string} [pattern]
+ * @property {number} [maxlength]
+ * @property {number} [rows]
+ * @property {number} [min]
+ * @property {number} [max]
+ * @property {number|'any'} [step]
+ * @property {(event) => void} [onchange]
  */
 
 let nextId = 0;
 
-/** Opens a dialog and returns it. It is removed when it closes, and closes when the user leaves the page. */
+/**
+ * Opens a dialog and returns it. It is removed when it closes, and closes when the user leaves the page.
+ * @param {{title: string, wide?: boolean}} options
+ * @param {...Child} children
+ */
 export function dialog({ title, wide = false }, ...children) {
   const id = `dialog-${nextId++}`;
   const element = h('dialog', { class: wide ? 'wide' : null, 'aria-labelledby': id, onclose: () => element.remove() },
@@ -37,7 +54,7 @@ export function dialog({ title, wide = false }, ...children) {
 /**
  * Opens a form. `submit(values)` runs while the dialog is open: if it throws, the error is shown and the input stays.
  * @param {{title: string, message?: Child, fields?: Field[], submitLabel?: string, cancelLabel?: string,
- *   danger?: boolean, wide?: boolean, submit?: (values: Object) => Promise<*>}} options
+ *   danger?: boolean, wide?: boolean, submit?: (values: Object) => unknown}} options
  * @returns {Promise<*>} the result of `submit`, or the values if it has none; `null` if the user cancelled
  */
 export function formDialog(options) {
@@ -86,6 +103,7 @@ export function field({ name, label, type = 'text', value, options = [], help, s
   const common = { ...props, id, name, 'aria-describedby': help ? `${id}-help` : null };
   return h('div', { class: ['field', type === 'checkbox' && 'inline', half && 'half'] },
     h('label', { for: id }, label),
+    // @ts-expect-error: a string has neither property, so it serves as both the value and the label.
     control(type, common, value, options.map((at) => h('option', { value: at.value ?? at }, at.label ?? at))),
     help && h('div', { class: 'hint', id: `${id}-help` }, help));
 }
@@ -106,7 +124,7 @@ export function explainConflict(error) {
 
 function fieldGroups(fields) {
   const groups = Map.groupBy(fields, ({ section }) => section || '');
-  return [...groups].sort(([a], [b]) => Boolean(a) - Boolean(b)).map(([section, members]) => {
+  return [...groups].sort(([a], [b]) => Number(Boolean(a)) - Number(Boolean(b))).map(([section, members]) => {
     const group = h('div', { class: 'fields' }, members.map(field));
     return section ? h('details', null, h('summary', null, section), group) : group;
   });

@@ -6,7 +6,7 @@
  */
 
 /**
- * @typedef {Object} Props
+ * @typedef {Record<string, unknown>} Props
  * Attributes by their HTML names (`for`, `aria-label`, `data-id`). `true` sets an empty attribute and `false` or
  * `null` none, except that `aria-*` gets the word. These names are special:
  * - `class`: a string, or an array whose falsy entries are dropped.
@@ -24,21 +24,33 @@ const states = new WeakMap();
 
 /**
  * Creates an HTML element.
- * @param {string} tag
+ * @template {keyof HTMLElementTagNameMap} Tag
+ * @param {Tag} tag
  * @param {Props|null} [props]
  * @param {...Child} children
- * @returns {HTMLElement}
+ * @returns {HTMLElementTagNameMap[Tag]}
  */
 export function h(tag, props, ...children) {
   return build(document.createElement(tag), props, children);
 }
 
-/** Creates an SVG element. Takes the same arguments as `h`. */
+/**
+ * Creates an SVG element. Takes the same arguments as `h`.
+ * @param {keyof SVGElementTagNameMap} tag
+ * @param {Props|null} [props]
+ * @param {...Child} children
+ * @returns {SVGElement}
+ */
 export function svg(tag, props, ...children) {
   return build(document.createElementNS(SVG_NAMESPACE, tag), props, children);
 }
 
-/** Replaces the children of `target`, and returns it. */
+/**
+ * Replaces the children of `target`, and returns it.
+ * @template {Element} Target
+ * @param {Target} target
+ * @param {...Child} children
+ */
 export function replace(target, ...children) {
   target.replaceChildren(fragment(children));
   return target;
@@ -50,13 +62,19 @@ export function replace(target, ...children) {
  *
  * Pass newly built nodes. Most of them are discarded, so a handler must use `event.currentTarget` instead of
  * capturing an element, unless it is inside an element with `key` and `keep`.
+ * @template {Element} Target
+ * @param {Target} target
+ * @param {...Child} children
  */
 export function patch(target, ...children) {
   patchChildren(target, toNodes(children));
   return target;
 }
 
-/** Returns `text` with control characters written as `\uXXXX`. All text nodes pass through it. */
+/**
+ * Returns `text` with control characters written as `\uXXXX`. All text nodes pass through it.
+ * @param {string} text
+ */
 export function visible(text) {
   return text.replace(INVISIBLE, (found) => `\\u${found.charCodeAt(0).toString(16).padStart(4, '0')}`);
 }
@@ -126,7 +144,7 @@ function patchChildren(parent, wanted) {
   });
   // Removing first means that surviving nodes rarely move. A node that moves loses the focus.
   for (const unused of candidates.values()) unused.forEach((node) => node.remove());
-  const focused = document.activeElement;
+  const focused = /** @type {HTMLElement|null} */ (document.activeElement);
   let next = parent.firstChild;
   for (const node of nodes) {
     if (node === next) next = next.nextSibling;

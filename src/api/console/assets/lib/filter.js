@@ -6,7 +6,7 @@ import { quote } from './format.js';
 // Comments, quoted text (possibly unterminated), words, operators, and any other character.
 const TOKEN = new RegExp([
   /(?<comment>(?:--|\/\/|#).*|\/\*[^]*?\*\/)/, /"(?:[^"\\]|\\[^])*"?/, /'(?:[^'\\]|\\[^])*'?/, /`[^`]*`?/,
-  /[\p{L}\p{N}_.]+/, /[<>!=]+/, /\S/,
+  /[\p{L}\p{N}_.]+/u, /[<>!=]+/, /\S/,
 ].map((part) => part.source).join('|'), 'gu');
 const BEFORE_ATTRIBUTE = ['', 'AND', 'OR', 'NOT', '(', 'BY'];
 const KEYWORD = /^(and|or|not|in|is|null|between|starts_with|like|order|group|by|asc|desc|limit|true|false)$/i;
@@ -44,7 +44,7 @@ export function completions(text, attributes) {
   const tokens = tokenize(text);
   const last = tokens.at(-1);
   const isPartial = last && last.start + last.text.length === text.length && !/^[(),]$/.test(last.text);
-  const { text: typed, start } = isPartial ? tokens.pop() : { text: '', start: text.length };
+  const { text: typed, start } = (isPartial && tokens.pop()) || { text: '', start: text.length };
   const bare = (word) => word.replace(/^["'`]/, '').toLowerCase();
   const rank = ({ label }) => bare(label).indexOf(bare(typed));
   return candidates(tokens.map((token) => token.text), attributes)

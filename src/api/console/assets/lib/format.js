@@ -6,6 +6,7 @@ import { preference } from './preferences.js';
 /** Shown in place of a missing value. */
 export const NONE = '—';
 
+/** @type {[string, number][]} */
 const DURATION_UNITS = [['d', 86_400_000], ['h', 3_600_000], ['m', 60_000], ['s', 1000]];
 const BYTE_UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
 const integers = new Intl.NumberFormat('en-US');
@@ -72,7 +73,7 @@ export function parseDuration(text) {
   const sizes = new Map([...DURATION_UNITS, ['ms', 1]]);
   let ms = 0;
   const rest = text.replace(/(\d+(?:\.\d+)?)\s*(ms|[dhms])/g, (_, count, unit) => {
-    ms += count * sizes.get(unit);
+    ms += count * /** @type {number} */ (sizes.get(unit));
     return '';
   });
   if (rest.trim() !== '') throw new Error(`${quote(text)} is not a duration such as 30s, 1h 30m or 2d.`);

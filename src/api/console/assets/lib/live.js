@@ -6,16 +6,20 @@ import { formatTime } from './format.js';
 import { errorState, errorText, loadingState } from './states.js';
 import { notice } from './widgets.js';
 
+/** @import { Failure } from './api.js' */
+/** @import { Child } from './dom.js' */
+
 // After a slow call, wait this many times its duration, so that an open tab cannot keep a node busy.
 const SLOW_CALL_FACTOR = 4;
 const PAUSE_MS_MAX = 30_000;
 // Repeating these calls soon would not help, and every denial goes to the audit log.
+/** @type {(number|undefined)[]} */
 const LASTING_FAILURES = [Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT];
 
 /**
  * Calls `fn` now, and again `ms` after each call ends, until `signal` aborts or `fn` returns `false`. Calls never
  * overlap, and pause while the tab is hidden. `fn` handles its own errors; one that escapes is logged.
- * @param {() => Promise<boolean|void>} fn
+ * @param {() => Promise<unknown>} fn
  * @param {number|(() => number|null)} ms `null` waits until the returned function is called
  * @param {AbortSignal} signal
  * @returns {() => void} a function that makes the next call happen without waiting
@@ -28,7 +32,7 @@ export function poll(fn, ms, signal) {
     wake();
   };
   const pause = (delay) => new Promise((resolve) => {
-    const timer = delay === null ? null : setTimeout(resolve, delay);
+    const timer = delay === null ? undefined : setTimeout(resolve, delay);
     wake = () => resolve(clearTimeout(timer));
   });
   const interval = () => (typeof ms === 'function' ? ms() : ms);
@@ -59,8 +63,10 @@ export function poll(fn, ms, signal) {
  * @returns {() => void} a function that refreshes now
  */
 export function live(target, { load, view, signal, ms = 5000, paused, failed }) {
+  /** @type {{data: unknown, time: number}|null} */
   let last = null;
   let delay = ms;
+  /** @type {boolean|undefined} */
   let mustRetry = false;
   const showError = (error) => {
     if (last && error.transient) return patch(target, staleNotice(error, last.time), view(last.data, refresh));
@@ -75,8 +81,8 @@ export function live(target, { load, view, signal, ms = 5000, paused, failed }) 
       last = { data: await load(), time: Date.now() };
       delay = Math.max(ms, Math.min((performance.now() - start) * SLOW_CALL_FACTOR, PAUSE_MS_MAX));
     } catch (error) {
-      delay = LASTING_FAILURES.includes(error.code) ? PAUSE_MS_MAX : ms;
-      mustRetry = error.transient;
+      delay = LASTING_FAILURES.includes(/** @type {Failure} */ (error).code) ? PAUSE_MS_MAX : ms;
+      mustRetry = /** @type {Failure} */ (error).transient;
       if (!signal.aborted) showError(error);
       return;
     }

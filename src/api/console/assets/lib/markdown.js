@@ -7,6 +7,8 @@ import { decodeValue, payloadsView } from './payloads.js';
 import { errorText } from './states.js';
 import { button, toast } from './widgets.js';
 
+/** @import { Message } from './api.js' */
+
 const SHOWN_CHARS_MAX = 64_000;
 /** Text without any of these looks the same when it is formatted. */
 const SYNTAX = /[\n*_`~[<#>\\|&]|^\s*([-+]|\d+[.)])\s/;
@@ -33,11 +35,14 @@ export function markdownView({ text, isPrivate = false }, { signal }) {
 
 /**
  * Returns a view of a payload with a Markdown string. Any other payload is shown as it is.
+ * @param {Message} payload
  * @param {{namespace: string, signal: AbortSignal, isPrivate?: boolean}} options
  */
 export function markdownPayload(payload, options) {
   const view = h('div', { key: JSON.stringify(payload), keep: true }, h('span', { class: 'hint' }, 'Decoding…'));
-  decodeValue(payload, options).catch(() => ({})).then(({ value: text, isPrivate }) => replace(view,
+  /** @type {Promise<{value?: unknown, isPrivate?: boolean}>} */
+  const decoded = decodeValue(payload, options).catch(() => ({}));
+  decoded.then(({ value: text, isPrivate }) => replace(view,
     typeof text === 'string'
       ? markdownView({ text, isPrivate: isPrivate || options.isPrivate }, options) : payloadsView(payload, options)));
   return view;

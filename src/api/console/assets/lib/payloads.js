@@ -9,6 +9,8 @@ import { h, replace } from './dom.js';
 import { formatBytes, truncate } from './format.js';
 import { button, copyButton, none } from './widgets.js';
 
+/** @import { Message } from './api.js' */
+
 // A page waits for its labels, so a codec server that hangs gets little time, and is then left alone for a while.
 const LABELS_TIMEOUT_MS = 3000;
 const LABELS_PAUSE_MS = 15_000;
@@ -53,7 +55,7 @@ export function payloadSummary(payload, length = 200) {
 
 /** Returns JSON text with `\uXXXX` as characters, for reading. Some SDKs escape everything beyond ASCII. */
 export function unescaped(text) {
-  return text.replace(/\\(?:u([0-9a-f]{4})|\\)/gi, (all, code) => (code ? String.fromCharCode(`0x${code}`) : all));
+  return text.replace(/\\(?:u([0-9a-f]{4})|\\)/gi, (all, hex) => (hex ? String.fromCharCode(parseInt(hex, 16)) : all));
 }
 
 /** Indents JSON text and keeps its numbers exact. Returns the text unchanged if that is not possible. */
@@ -70,6 +72,8 @@ export function prettyJson(text) {
 /**
  * Decodes, in place, the payloads of a response that are shown as words: encoded failures and summaries. If the codec
  * server fails they stay encoded. Returns the response, which must not be sent back to the node.
+ * @param {Message} response
+ * @param {{namespace: string, signal?: AbortSignal}} options
  */
 export async function decodeLabels(response, { namespace, signal }) {
   if (!session().codecEndpoint || performance.now() < labelsPausedUntil) return response;
@@ -108,7 +112,8 @@ export function jsonPayload(text) {
   try {
     JSON.parse(text);
   } catch (error) {
-    throw new Error(`The input is not valid JSON (a string needs double quotes): ${error.message}`);
+    const { message } = /** @type {SyntaxError} */ (error);
+    throw new Error(`The input is not valid JSON (a string needs double quotes): ${message}`);
   }
   return { metadata: { encoding: toBase64('json/plain') }, data: toBase64(text.trim()) };
 }
@@ -116,9 +121,11 @@ export function jsonPayload(text) {
 /**
  * Turns a form's input into a `Payloads` message, or `undefined` if it is blank. The input is one JSON value, or one
  * value per line for several arguments.
+ * @param {string} text
+ * @param {{namespace: string, signal?: AbortSignal}} options
  * @throws {Error} if the input is not JSON, or the codec server fails
  */
-export async function encodeInput(text, { namespace, signal } = {}) {
+export async function encodeInput(text, { namespace, signal }) {
   if (text.trim() === '') return undefined;
   return { payloads: await applyCodec('encode', parseArguments(text), { namespace, signal }) };
 }
@@ -126,6 +133,7 @@ export async function encodeInput(text, { namespace, signal } = {}) {
 /**
  * Returns a view of a `Payloads` message, an array of payloads or one payload. It fills in when the codec server
  * responds, and keeps its state inside `patch`.
+ * @param {Message|Message[]|undefined} value
  * @param {{namespace: string, signal?: AbortSignal}} options
  */
 export function payloadsView(value, options) {
@@ -139,7 +147,11 @@ export function payloadsView(value, options) {
   return view;
 }
 
-/** Returns preformatted text with a copy button. Long text is cut until the user asks for all of it. */
+/**
+ * Returns preformatted text with a copy button. Long text is cut until the user asks for all of it.
+ * @param {string} text
+ * @param {{caption?: string|null}} [options]
+ */
 export function codeBlock(text, { caption } = {}) {
   const isLong = text.length > SHOWN_CHARS_MAX;
   const code = h('pre', { tabindex: 0 }, truncate(text, SHOWN_CHARS_MAX));

@@ -6,8 +6,14 @@ const cache = new Map();
 // Another tab has changed a setting.
 addEventListener('storage', () => cache.clear());
 
-/** Returns the stored string, or `fallback`. */
-export function preference(name, fallback = null) {
+/**
+ * Returns the stored string, or `fallback`.
+ * @template {string|null} [Fallback=null]
+ * @param {string} name
+ * @param {Fallback} [fallback]
+ * @returns {string|Fallback}
+ */
+export function preference(name, fallback = /** @type {Fallback} */ (null)) {
   try {
     if (!cache.has(name)) cache.set(name, localStorage.getItem(PREFIX + name));
   } catch {
@@ -16,7 +22,11 @@ export function preference(name, fallback = null) {
   return cache.get(name) ?? fallback;
 }
 
-/** Stores a string. */
+/**
+ * Stores a string.
+ * @param {string} name
+ * @param {string} value
+ */
 export function setPreference(name, value) {
   cache.set(name, value);
   try {

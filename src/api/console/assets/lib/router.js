@@ -6,6 +6,8 @@
 // - `signal` aborts when the user leaves. Pass it to `rpc` and `poll`.
 // Every navigation renders the page anew, and so does a change of time zone. `setQuery` does not.
 
+/** @typedef {{params: Record<string, string>, query: URLSearchParams, signal: AbortSignal}} PageContext */
+
 // Browsers remove the segments `.` and `..` from paths, even if percent-encoded. They are written with a leading `$`,
 // which is unambiguous because `encodeURIComponent` escapes that character.
 const DOT_SEGMENT = /^\.{0,2}$/;
@@ -79,10 +81,10 @@ export function match(pattern, segments) {
 export function interceptNavigation() {
   addEventListener('popstate', reload);
   document.addEventListener('click', (event) => {
-    const link = event.target.closest?.('a[href]');
+    const link = /** @type {Element} */ (event.target).closest?.('a[href]');
     if (!link || event.defaultPrevented || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
     if (link.hasAttribute('download') || link.hasAttribute('target')) return;
-    const url = new URL(link.getAttribute('href'), document.baseURI);
+    const url = new URL(/** @type {string} */ (link.getAttribute('href')), document.baseURI);
     if (url.origin !== location.origin || !url.pathname.startsWith(basePath())) return;
     event.preventDefault();
     navigate(url.href);

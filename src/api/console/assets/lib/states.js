@@ -26,7 +26,11 @@ export function emptyState(title, ...children) {
     children.filter(Boolean).map((child) => (typeof child === 'string' ? h('p', null, child) : child)));
 }
 
-/** Returns the description of a failure, with a button if `retry` is given. */
+/**
+ * Returns the description of a failure, with a button if `retry` is given.
+ * @param {*} error anything that was thrown
+ * @param {{retry?: () => void, title?: string}} [options]
+ */
 export function errorState(error, { retry, title } = {}) {
   const { namespace } = error.details?.find(({ state }) => state === 'NAMESPACE_STATE_SOFT_DELETED') ?? {};
   if (namespace) {

@@ -4,10 +4,25 @@ import { h, visible } from './dom.js';
 import { NONE, enumName, formatRelative, formatTime, timeMs, truncate } from './format.js';
 import { icon } from './icons.js';
 
+/** @import { Child } from './dom.js' */
+
 /** @typedef {'neutral'|'info'|'success'|'warning'|'danger'|'accent'} Tone */
+
+/**
+ * @typedef {{title: Child, cell: (row) => Child, class?: string, heading?: () => Child, sort?: string}} Column
+ * `class` may be `numeric` or `nowrap`. `heading()` is shown in place of the title, and `sort` is the value of
+ * `aria-sort`.
+ */
+
+/**
+ * @typedef {{onclick?: Function, kind?: 'primary'|'danger'|'caution'|'quiet'|null, icon?: string, small?: boolean,
+ *   disabled?: string|boolean|null, type?: 'submit', class?: string, title?: string, key?: string, autofocus?: boolean,
+ *   [attribute: `aria-${string}`|`data-${string}`]: unknown}} ButtonOptions
+ */
 
 const TOAST_MS = 6000;
 const TOASTS_MAX = 4;
+/** @type {Map<string, Tone>} */
 const STATUS_TONES = new Map([
   ['Running', 'info'], ['Completed', 'success'], ['Failed', 'danger'], ['Timed out', 'warning'],
   ['Terminated', 'warning'], ['Paused', 'warning'], ['Continued as new', 'accent'],
@@ -37,6 +52,7 @@ export function pageHeader({ title, crumbs = [], badges, subtitle, actions }) {
 /**
  * Returns a titled section. With `flush` its body has no padding, which suits a table.
  * @param {{title?: string, subtitle?: Child, actions?: Child, flush?: boolean}} options
+ * @param {...Child} children
  */
 export function card({ title, subtitle, actions, flush = false }, ...children) {
   return h('section', { class: 'card', key: title, 'aria-label': title },
@@ -46,10 +62,9 @@ export function card({ title, subtitle, actions, flush = false }, ...children) {
 }
 
 /**
- * Returns a table, or `empty` if there are no rows. A column's `class` may be `numeric` or `nowrap`. Its
- * `heading()` is shown in place of the title, and `sort` is the value of `aria-sort`.
- * @param {{label?: string, columns: {title: string, cell: (row) => Child, class?: string}[], rows: Object[],
- *   key?: (row) => string, empty?: Child}} options `key` identifies a row across refreshes
+ * Returns a table, or `empty` if there are no rows.
+ * @param {{label?: string, columns: Column[], rows: Object[], key?: (row) => string, empty?: Child}} options
+ *   `key` identifies a row across refreshes
  */
 export function table({ label, columns, rows, key, empty = 'None' }) {
   if (rows.length === 0) return typeof empty === 'string' ? h('p', { class: 'table-empty' }, empty) : empty;
@@ -74,7 +89,11 @@ export function stats(items) {
       h('dt', null, label), h('dd', null, value), hint && h('dd', { class: 'hint' }, hint))));
 }
 
-/** Returns a short coloured label. @param {Tone} [tone] */
+/**
+ * Returns a short coloured label.
+ * @param {Child} text
+ * @param {Tone} [tone]
+ */
 export function badge(text, tone = 'neutral') {
   return h('span', { class: `badge tone-${tone}` }, text);
 }
@@ -85,7 +104,11 @@ export function statusBadge(status) {
   return badge(name, STATUS_TONES.get(name));
 }
 
-/** Returns a highlighted message. @param {Tone} tone */
+/**
+ * Returns a highlighted message.
+ * @param {Tone} tone
+ * @param {...Child} children
+ */
 export function notice(tone, ...children) {
   const name = { danger: 'error', warning: 'warning', success: 'check' }[tone] ?? 'info';
   return h('div', { class: `notice tone-${tone}` }, icon(name), h('div', null, children));
@@ -94,8 +117,7 @@ export function notice(tone, ...children) {
 /**
  * Returns a button. A string as `disabled` is the reason, which is shown on hover and on a click, and announced.
  * @param {Child} label
- * @param {{onclick?: Function, kind?: 'primary'|'danger'|'quiet', icon?: string, small?: boolean,
- *   disabled?: string|boolean|null}} [options] other options become attributes
+ * @param {ButtonOptions} [options] `type` and the options after it become attributes
  */
 export function button(label, { onclick, kind, icon: name, small, disabled, ...props } = {}) {
   const reason = typeof disabled === 'string' ? disabled : null;
@@ -121,7 +143,7 @@ export function button(label, { onclick, kind, icon: name, small, disabled, ...p
  */
 export function tabs({ label, current, items, onselect }) {
   return h('nav', { class: 'tabs', 'aria-label': label }, items.filter(Boolean).map((item) => {
-    const action = item.href ? { href: item.href } : { type: 'button', onclick: () => onselect(item.id) };
+    const action = item.href ? { href: item.href } : { type: 'button', onclick: () => onselect?.(item.id) };
     const state = { key: item.id, 'data-focus': `tab-${item.id}`, 'aria-current': item.id === current || null };
     return h(item.href ? 'a' : 'button', { ...action, ...state },
       item.label, item.count != null && h('span', { class: 'count' }, item.count));
@@ -134,7 +156,11 @@ export function idText(text, href) {
   return h(href ? 'a' : 'span', { class: 'id', href, title: visible(text) }, text.replaceAll('\n', '\\n'));
 }
 
-/** Returns a time in the chosen zone, or with `relative` its distance from now. Takes the options of `formatTime`. */
+/**
+ * Returns a time in the chosen zone, or with `relative` its distance from now. Takes the options of `formatTime`.
+ * @param {string|number|Date|null|undefined} value
+ * @param {{relative?: boolean, millis?: boolean, zone?: boolean, date?: boolean}} [options]
+ */
 export function time(value, { relative = false, ...options } = {}) {
   const ms = timeMs(value);
   if (ms === null) return none();
@@ -153,12 +179,16 @@ export function copyButton(text, label = 'Copy') {
   return button(null, { kind: 'quiet', small: true, icon: 'copy', 'aria-label': label, title: label, onclick });
 }
 
-/** Shows a message for a few seconds. @param {Tone} [tone] */
+/**
+ * Shows a message for a few seconds.
+ * @param {string} message
+ * @param {Tone} [tone]
+ */
 export function toast(message, tone = 'success') {
-  const region = document.getElementById('toasts');
+  const region = /** @type {HTMLElement} */ (document.getElementById('toasts'));
   const item = notice(tone, message);
   region.append(item);
-  if (region.childElementCount > TOASTS_MAX) region.firstChild.remove();
+  if (region.childElementCount > TOASTS_MAX) region.firstChild?.remove();
   setTimeout(() => item.remove(), TOAST_MS);
 }
 

@@ -8,6 +8,7 @@ import { elapsed, taskQueueLink } from './list/cells.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
 
+/** @type {[string, string][]} */
 const ATTRIBUTES = [
   ['ActivityId', 'Keyword'], ['ActivityType', 'Keyword'], ['ExecutionStatus', 'Keyword'], ['TaskQueue', 'Keyword'],
   ['StartTime', 'Datetime'], ['CloseTime', 'Datetime'], ['RunId', 'Keyword'],

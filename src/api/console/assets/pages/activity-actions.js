@@ -5,6 +5,10 @@ import { h } from '../lib/dom.js';
 import { exactDuration, parseDuration } from '../lib/format.js';
 import { button, changesOf, errorText, formDialog, idText, keyValues, toast } from '../lib/ui.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { Field } from '../lib/dialogs.js' */
+
+/** @type {Field} */
 const HEARTBEAT_FIELD = { name: 'resetHeartbeat', label: 'Discard the heartbeat details', type: 'checkbox' };
 /** The options that are durations, by their paths in `ActivityOptions`. */
 const DURATIONS = [
@@ -68,17 +72,18 @@ function reset(owner, activity) {
   return ask(owner, activity, {
     title: 'Reset this activity?', submitLabel: 'Reset', done: 'Activity reset',
     explanation: 'It begins again with attempt 1: now, or when the running attempt has failed.',
-    fields: [
+    fields: /** @type {Field[]} */ ([
       HEARTBEAT_FIELD,
       { name: 'restoreOriginalOptions', label: 'Restore the original options', type: 'checkbox' },
       /_PAUSE/.test(activity.state) && { name: 'keepPaused', label: 'Keep it paused', type: 'checkbox' },
-    ].filter(Boolean),
+    ].filter(Boolean)),
     submit: (values, call) => call('Reset', values),
   });
 }
 
 function editOptions(owner, activity) {
   const current = (path) => path.split('.').reduce((message, name) => message?.[name], activity.activityOptions);
+  /** @type {(name: string, label: string, value, parse: Function, rest: Partial<Field>) => [Field, Function]} */
   const field = (name, label, value, parse, rest) => [{ name, label, value, half: true, ...rest }, parse];
   const parsers = new Map([
     field('taskQueue.name', 'Task queue', current('taskQueue.name'), String, { required: true }),
@@ -94,7 +99,7 @@ function editOptions(owner, activity) {
     const activityOptions = {};
     for (const at of changed) {
       const [outer, inner] = at.name.split('.');
-      const value = parsers.get(at)(values[at.name]);
+      const value = /** @type {Function} */ (parsers.get(at))(values[at.name]);
       activityOptions[outer] = inner ? { ...activityOptions[outer], [inner]: value } : value;
     }
     return call('Update', { activityOptions, updateMask: changed.map(({ name }) => name).join(',') }, 'Options');
@@ -105,7 +110,13 @@ function editOptions(owner, activity) {
   });
 }
 
-/** Opens a dialog. Its `submit` also gets `call(verb, request, suffix)`, which calls the RPC for this activity. */
+/**
+ * Opens a dialog. Its `submit` also gets `call(verb, request, suffix)`, which calls the RPC for this activity.
+ * @param {{namespace: string, workflowId?: string, runId: string, refresh: () => void}} owner
+ * @param {Message} activity
+ * @param {{title: string, submitLabel: string, explanation: string, done: string, fields?: Field[], wide?: boolean,
+ *   submit: (values, call) => unknown}} options
+ */
 async function ask(owner, { activityId, activityType }, { explanation, submit, done, ...form }) {
   const { namespace, workflowId, runId } = owner;
   const [noun, target] = workflowId

@@ -11,6 +11,11 @@ import {
 import { currentVersion, rampingVersion } from './deployments.js';
 import { taskQueueLink, workflowsHref } from './list/cells.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { Field } from '../lib/dialogs.js' */
+/** @import { Tone } from '../lib/widgets.js' */
+
+/** @type {Map<string, Tone>} */
 const TONES = new Map([['Current', 'success'], ['Ramping', 'info'], ['Draining', 'warning']]);
 
 /** Renders the page. The query parameter `build` selects a version. */
@@ -84,8 +89,14 @@ function buildIds({ info }) {
   return (info.versionSummaries ?? []).map((summary) => summary.deploymentVersion.buildId);
 }
 
-// The token is that of the routing on the screen, so a change that someone has made since is not overwritten.
+/**
+ * The token is that of the routing on the screen, so a change that someone has made since is not overwritten.
+ * @param {{namespace: string, info: Message, conflictToken: string, refresh: () => void}} deployment
+ * @param {string} method
+ * @param {{title: string, submitLabel: string, message: string, fields: Field[], request: (values) => Message}} options
+ */
 async function changeRouting({ namespace, info, conflictToken, refresh }, method, { fields, request, ...form }) {
+  /** @type {Field[]} */
   const overrides = [
     ['allowNoPollers', 'Even if no worker of the version has polled'],
     ['ignoreMissingTaskQueues', 'Even if the version lacks a task queue that has work'],
@@ -133,6 +144,7 @@ function versionsCard(namespace, { name, versionSummaries = [] }) {
   }));
 }
 
+/** @param {Message} [drainageInfo] */
 function drainage({ status, lastCheckedTime } = {}) {
   if (!status) return null;
   if (status.endsWith('DRAINED')) return 'No pinned workflow is open';

@@ -7,6 +7,8 @@ import { href } from '../lib/router.js';
 import { emptyState, idText, pageHeader, time } from '../lib/ui.js';
 import { PAGE_SIZE, pagedTable } from './list/paged.js';
 
+/** @import { Message } from '../lib/api.js' */
+
 /** Renders the page. */
 export function render(root, { params: { namespace }, signal }) {
   const load = async (nextPageToken) => {
@@ -31,12 +33,18 @@ export function render(root, { params: { namespace }, signal }) {
   }));
 }
 
-/** Returns the build that a `RoutingConfig` sends new workflows to. */
+/**
+ * Returns the build that a `RoutingConfig` sends new workflows to.
+ * @param {Message} [routing]
+ */
 export function currentVersion({ currentDeploymentVersion: version } = {}) {
   return version ? idText(version.buildId) : 'Unversioned';
 }
 
-/** Returns the ramping build of a `RoutingConfig` with its share, or `null` if there is no ramp. */
+/**
+ * Returns the ramping build of a `RoutingConfig` with its share, or `null` if there is no ramp.
+ * @param {Message} [routing]
+ */
 export function rampingVersion({ rampingDeploymentVersion: version, rampingVersionPercentage: percent = 0 } = {}) {
   if (!version && !percent) return null;
   return [version ? idText(version.buildId) : 'Unversioned', ` at ${formatNumber(percent)}%`];

@@ -9,6 +9,8 @@ import { loadMigration, migrationCard } from './migration.js';
 import { stateBadge } from './namespaces.js';
 import { isRetentionKey, retentionButton, retentionRows } from './retention.js';
 
+/** @import { Message } from '../lib/api.js' */
+
 const REFRESH_MS = 10_000;
 
 /** Renders the page. */
@@ -28,6 +30,10 @@ export function render(root, { params: { namespace }, signal }) {
   live(body, { load, view, ms: REFRESH_MS, signal });
 }
 
+/**
+ * @param {[Message, Message, Message|null, Awaited<ReturnType<typeof loadMigration>>]} responses
+ * @param {() => void} refresh
+ */
 function view([{ namespaceInfo: info, config = {} }, attributes, usage, migration], refresh) {
   const data = Object.entries(info.data ?? {}).filter(([key]) => !isRetentionKey(key)).sort();
   return [

@@ -16,6 +16,7 @@ const DESCRIBED_MAX = 20;
 /** Renders the page. */
 export function render(root, { query, signal }) {
   const body = h('div', { class: 'stack' });
+  /** @type {Awaited<ReturnType<typeof load>>|null} */
   let listed = null;
   const oninput = () => {
     setQuery({ name: input.value });
@@ -30,7 +31,7 @@ export function render(root, { query, signal }) {
     h('div', { class: 'row search', role: 'search' }, icon('search'), input), body);
   const show = (data) => {
     listed = data;
-    return view(listed, input.value.trim());
+    return view(data, input.value.trim());
   };
   live(body, { load: () => load(signal), view: show, ms: REFRESH_MS, signal });
 }

@@ -11,6 +11,9 @@ import {
 import { taskQueueLink } from './list/cells.js';
 import { PAGE_SIZE, pagedTable } from './list/paged.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { Field } from '../lib/dialogs.js' */
+
 /** Renders the page. As in Temporal's UI, the paths `create` and `ID/edit` open the forms. */
 export async function render(root, { params, signal }) {
   // Asking anyway would put a denial in the audit log at every refresh.
@@ -52,10 +55,15 @@ export async function render(root, { params, signal }) {
   edit((await rpc('GetNexusEndpoint', { id: params.id }, { signal })).endpoint, signal);
 }
 
-/** Edits an endpoint, or creates one if it has no id. */
+/**
+ * Edits an endpoint, or creates one if it has no id.
+ * @param {Message} endpoint
+ * @param {AbortSignal} signal
+ */
 async function edit({ id, version, spec = {} }, signal) {
   const { worker, external } = spec.target ?? {};
   const isWorker = ({ kind }) => kind === 'worker';
+  /** @type {Field[]} */
   const fields = [
     { name: 'name', label: 'Name', required: true, value: spec.name, help: 'Workflows call it by this name.' },
     {
@@ -101,6 +109,7 @@ function descriptionOf({ description }) {
 }
 
 // An external URL is user data, so it is not a link.
+/** @param {Message} [target] */
 function target({ worker, external } = {}) {
   if (!worker) return idText(external?.url);
   const { namespace = '', taskQueue } = worker;

@@ -34,5 +34,5 @@ export function summarize(parts) {
 
 /** Returns whether a `PollerInfo` has polled recently enough to be considered present. */
 export function isRecent(poller) {
-  return serverNow() - timeMs(poller.lastAccessTime) < POLL_GAP_MS_MAX;
+  return serverNow() - (timeMs(poller.lastAccessTime) ?? 0) < POLL_GAP_MS_MAX;
 }

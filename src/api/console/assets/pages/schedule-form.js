@@ -8,16 +8,23 @@ import { changesOf, errorText, explainConflict, formDialog, toast } from '../lib
 import { cronString } from './schedule-spec.js';
 import { workflowForm } from './start/form.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { Field } from '../lib/dialogs.js' */
+
 const LIMITS = 'Limits and policies';
 const OVERLAP_CHOICES = [
   ['SKIP', 'Skip the new run'], ['BUFFER_ONE', 'Let one run wait'], ['BUFFER_ALL', 'Let all runs wait'],
   ['CANCEL_OTHER', 'Cancel the open run'], ['TERMINATE_OTHER', 'Terminate the open run'], ['ALLOW_ALL', 'Start anyway'],
 ].map(([name, label]) => ({ value: `SCHEDULE_OVERLAP_POLICY_${name}`, label }));
 
-/** Opens the dialog for a new schedule, and then its page. */
+/**
+ * Opens the dialog for a new schedule, and then its page.
+ * @param {{namespace: string, signal?: AbortSignal}} page
+ */
 export async function createSchedule({ namespace, signal }) {
   const workflow = await workflowForm({ namespace, signal }, {});
   const rules = ruleFields({});
+  /** @type {Field[]} */
   const fields = [
     { name: 'scheduleId', label: 'Schedule ID', required: true }, ...rules, ...workflow.fields,
     { name: 'paused', label: 'Create it paused', type: 'checkbox' },
@@ -63,6 +70,10 @@ async function actionOf(workflow, values) {
   return { startWorkflow: await workflow.read(values) };
 }
 
+/**
+ * @param {Message} schedule
+ * @returns {Field[]}
+ */
 function ruleFields({ spec = {}, policies = {}, state = {} }) {
   const limit = (name, label, value, rest) => ({ name, label, value, half: true, section: LIMITS, ...rest });
   // Seconds are kept unless the field is changed.

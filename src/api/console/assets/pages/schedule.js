@@ -13,6 +13,8 @@ import { taskQueueLink, workflowsHref } from './list/cells.js';
 import { createSchedule, editSchedule } from './schedule-form.js';
 import { describeSpec } from './schedule-spec.js';
 
+/** @import { Message } from '../lib/api.js' */
+
 const REFRESH_MS = 3000;
 const OVERLAP = 'SCHEDULE_OVERLAP_POLICY';
 const OVERLAP_CHOICES = [
@@ -51,6 +53,11 @@ export function render(root, { params: { namespace, scheduleId, action }, signal
   }
 }
 
+/**
+ * @param {{namespace: string, scheduleId: string, signal: AbortSignal}} page
+ * @param {Message} schedule
+ * @param {Message} info
+ */
 function view(page, { spec = {}, action, policies = {}, state = {} }, info) {
   const count = (label, value, hint) => ({ label, value: formatCount(value), hint, tone: value > 0 && 'warning' });
   return [

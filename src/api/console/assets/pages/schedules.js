@@ -11,6 +11,8 @@ import { searchableList } from './list/search.js';
 import { createSchedule } from './schedule-form.js';
 import { describeSpec } from './schedule-spec.js';
 
+/** @import { Message } from '../lib/api.js' */
+
 /** Renders the page. */
 export function render(root, context) {
   const { params: { namespace }, signal } = context;
@@ -20,6 +22,7 @@ export function render(root, context) {
     const row = (entry) => ({ id: entry.scheduleId, reasons: reasonsOf(entry), ...entry.info });
     return { ...page, rows: page.schedules?.map(row) };
   };
+  /** @param {Message} [action] */
   const lastRun = ({ actualTime, startWorkflowResult: run } = {}) =>
     run && h('a', { href: runHref(namespace, run.workflowId, run.runId) }, time(actualTime, { relative: true }));
   const state = (row) =>

@@ -8,6 +8,9 @@ import { badge, button, emptyState, icon, pageHeader, time } from '../lib/ui.js'
 import { taskQueueLink } from './list/cells.js';
 import { PAGE_SIZE, pagedTable } from './list/paged.js';
 
+/** @import { Tone } from '../lib/widgets.js' */
+
+/** @type {Map<string, [string, Tone?]>} */
 const STATES = new Map([
   ['STATE_NO_WORKER', ['No worker', 'danger']], ['STATE_BEHIND', ['Behind', 'warning']],
   ['STATE_POLLED', ['Polled', 'success']], ['STATE_IDLE', ['Idle']],
@@ -30,7 +33,7 @@ export function render(root, { params: { namespace }, query, signal }) {
   };
   const backlog = (row) => `${formatCount(row.backlogCount)}${row.isLowerBound ? '+' : ''}`;
   const age = (row) => row.oldestTaskTime
-    && formatDuration(Math.max(Math.round((row.now - timeMs(row.oldestTaskTime)) / 1000), 0) * 1000);
+    && formatDuration(Math.max(Math.round((row.now - (timeMs(row.oldestTaskTime) ?? 0)) / 1000), 0) * 1000);
   const lastPoll = (row) => row.lastPollTime && time(row.lastPollTime, { relative: true });
   const why = 'A task queue is listed while a task waits in it, and for five minutes after a worker has polled it.';
   replace(root, pageHeader({ title: 'Task queues' }),

@@ -8,6 +8,8 @@ import { badge, card, idText, keyValues, live, pageHeader, stats, statusBadge, t
 import { taskQueueLink, versionLink } from './list/cells.js';
 import { sdkText } from './workers.js';
 
+/** @import { Message } from '../lib/api.js' */
+
 /** Each type of task, with the fields of the heartbeat that have its slots and its pollers. */
 const TYPES = [
   ['Workflow', 'workflowTaskSlotsInfo', 'workflowPollerInfo', 'workflowStickyPollerInfo'],
@@ -29,6 +31,7 @@ export function render(root, { params: { namespace, instanceKey }, signal }) {
   live(body, { load, view, signal });
 }
 
+/** @param {Message} heartbeat */
 function figures({ hostInfo: host = {}, totalStickyCacheHit: hits = 0, totalStickyCacheMiss: misses = 0, ...worker }) {
   const percent = (share = 0) => `${formatNumber(share * 100)}%`;
   return stats([

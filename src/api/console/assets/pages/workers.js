@@ -9,11 +9,11 @@ import { taskQueueLink, versionLink } from './list/cells.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
 
-const ATTRIBUTES = [
+const ATTRIBUTES = /** @type {[string, string][]} */ ([
   ...['TaskQueue', 'WorkerIdentity', 'WorkerInstanceKey', 'WorkerStatus', 'HostName', 'DeploymentName', 'BuildId',
     'SdkName', 'SdkVersion'].map((name) => [name, 'String']),
   ['StartTime', 'Datetime'], ['HeartbeatTime', 'Datetime'],
-];
+]);
 
 /** Renders the page. */
 export function render(root, context) {

@@ -6,6 +6,8 @@ import { formatCount, quote } from '../lib/format.js';
 import { href } from '../lib/router.js';
 import { badge, button, card, confirm, emptyState, formDialog, idText, live, pageHeader, table } from '../lib/ui.js';
 
+/** @import { Field } from '../lib/dialogs.js' */
+
 const REFRESH_MS = 3000;
 const STATES = new Map([
   ['THROTTLE_QUEUE', 'At its limit'], ['THROTTLE_KEY', 'At its limit'], ['THROTTLE_COUNTING', 'Counting'],
@@ -91,6 +93,7 @@ function typeName({ workflowType }) {
   return workflowType || 'All types';
 }
 
+/** @returns {Field} */
 function countField(name, label, value, help) {
   return { name, label, value, help, type: 'number', min: 0, step: 1 };
 }

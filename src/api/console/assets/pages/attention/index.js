@@ -11,6 +11,9 @@ import { attributesOfFailure } from '../run/events.js';
 import { STUCK, explain, reasonsOf, stuckBadge } from './causes.js';
 import { queuesWithoutWorker } from './no-worker.js';
 
+/** @import { Message } from '../../lib/api.js' */
+
+/** @type {[string, string][]} */
 const SECTIONS = [
   ['tasks', 'Failing workflow tasks'], ['retries', 'Activities and Nexus operations'], ['workers', 'No worker'],
   ['callbacks', 'Failing callbacks'],
@@ -151,6 +154,7 @@ async function loadExample(namespace, { query, cause, subject, section }, signal
 
 function schedulesView(page, { schedules, nextPageToken }) {
   const all = nextPageToken && h('a', { href: page('schedules', { query: `${STUCK} IS NOT NULL` }) }, 'Show all');
+  /** @param {Message} [action] */
   const lastRun = ({ actualTime, startWorkflowResult: run } = {}) =>
     run && h('a', { href: page('workflows', run.workflowId, run.runId) }, time(actualTime, { relative: true }));
   return card({ title: 'Failing schedules', flush: true, actions: all }, table({

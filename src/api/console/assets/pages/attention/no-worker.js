@@ -5,6 +5,8 @@ import { quote } from '../../lib/format.js';
 import { versionText } from '../run/dispatch.js';
 import { named } from './causes.js';
 
+/** @typedef {{prefix: string, type: string, tasks: string}} Kind */
+
 const QUEUE_PAGES_MAX = 10;
 /** Each group costs a count, so only the largest backlogs get one. */
 const GROUPS_MAX = 20;
@@ -33,7 +35,7 @@ export async function queuesWithoutWorker(namespace, signal) {
 }
 
 async function groupOf(namespace, { name, kind, total, versions = {} }, signal) {
-  const { prefix, type, tasks } = KINDS.get(kind);
+  const { prefix, type, tasks } = /** @type {Kind} */ (KINDS.get(kind));
   const isActivity = prefix === 'Activity';
   const unpolled = Object.entries(versions).filter(([, load]) => load.backlogCount > 0 && !load.pollers);
   const group = {

@@ -9,6 +9,8 @@ import { href, navigate } from '../../lib/router.js';
 import { button, dialog, errorText, formDialog, notice } from '../../lib/ui.js';
 import { INPUT_FIELD } from '../run/query-tab.js';
 
+/** @import { Message } from '../../lib/api.js' */
+
 /**
  * @typedef {Object} Target Either `query` or `runs` is set.
  * @property {'workflows'|'activities'} kind
@@ -17,6 +19,8 @@ import { INPUT_FIELD } from '../run/query-tab.js';
  * @property {string} [activityType] the type to act on, if it is known
  * @property {string} [activityQueue] suggest only the types of activities on this queue
  */
+
+/** @typedef {{visibilityQuery?: string, executions?: Message[]}} Scope One of the two is set. */
 
 /** The number of runs whose pending activities are suggested. */
 const SAMPLED_RUNS = 5;
@@ -158,7 +162,10 @@ export async function startAction({ params: { namespace }, signal }, target, nam
   if (url && !signal.aborted) navigate(url);
 }
 
-/** Returns the request's fields that select executions, narrowed as the server would, so that the count is right. */
+/**
+ * Returns the request's fields that select executions, narrowed as the server would, so that the count is right.
+ * @returns {Scope}
+ */
 function scopeOf({ query, runs }, { closedToo, usesTypes, condition }) {
   // A change to an activity would let it run although its workflow is paused.
   const statuses = usesTypes ? ['Running'] : ['Running', 'Paused'];
@@ -171,18 +178,26 @@ function scopeOf({ query, runs }, { closedToo, usesTypes, condition }) {
   return { visibilityQuery: conditions ? narrow(own, conditions) : own || `WorkflowId != ${quote('')}` };
 }
 
-function scopeView({ visibilityQuery, executions }) {
+/** @param {Scope} scope */
+function scopeView({ visibilityQuery, executions = [] }) {
   if (visibilityQuery) return codeBlock(visibilityQuery, { caption: 'The filter, applied as the job proceeds' });
   const ids = executions.slice(0, IDS_SHOWN).map(({ workflowId }) => truncate(workflowId, 60));
   if (executions.length > IDS_SHOWN) ids.push(`and ${executions.length - IDS_SHOWN} more`);
   return ids.length > 0 && h('pre', { class: 'command' }, ids.join('\n'));
 }
 
-/** Counts the executions. `check` throws unless the user has been shown that there are some, or that it is unknown. */
+/**
+ * Counts the executions. `check` throws unless the user has been shown that there are some, or that it is unknown.
+ * @param {string} namespace
+ * @param {Target['kind']} kind
+ * @param {{closedToo?: boolean, danger?: boolean}} action
+ * @param {Scope} scope
+ */
 function counter(namespace, kind, { closedToo, danger }, { visibilityQuery: query, executions }) {
   const element = h('div', { role: 'status' }, notice('neutral', 'Counting…'));
   const state = closedToo ? '' : 'open ';
   const [one, many] = kind === 'workflows' ? ['workflow', 'workflows'] : ['activity', 'activities'];
+  /** @type {string|null} */
   let obstacle = 'Wait for the count.';
   const show = (count) => {
     obstacle = count > 0 ? null : 'There is nothing to act on.';
@@ -205,7 +220,13 @@ function counter(namespace, kind, { closedToo, danger }, { visibilityQuery: quer
   return { element, check };
 }
 
-/** Returns the types of the pending activities of a few runs. They are only suggestions, so a failure yields none. */
+/**
+ * Returns the types of the pending activities of a few runs. They are only suggestions, so a failure yields none.
+ * @param {string} namespace
+ * @param {Target} target
+ * @param {Scope} scope
+ * @param {AbortSignal} signal
+ */
 async function activityTypes(namespace, { activityQueue }, { visibilityQuery: query, executions }, signal) {
   const options = { signal, timeoutMs: 3000 };
   try {

@@ -26,7 +26,7 @@ export function withBatchActions(context, list) {
     const label = selected.size > 0 ? `Act on ${formatCount(selected.size)} selected…` : 'Act on all matching…';
     patch(controls, button(label, { small: true, icon: 'batch', disabled: denied(namespace, 'write'), onclick: act }),
       selected.size > 0 && button('Clear selection', { small: true, kind: 'quiet', onclick: clear }));
-    for (const box of document.querySelectorAll('.select input')) {
+    for (const box of /** @type {NodeListOf<HTMLInputElement>} */ (document.querySelectorAll('.select input'))) {
       box.checked = box.name ? selected.has(box.name) : isAllSelected();
     }
   };

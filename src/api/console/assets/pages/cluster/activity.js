@@ -7,6 +7,9 @@ import { chart } from './chart.js';
 import { POINT_MS } from './model.js';
 import { formatCpu } from './nodes.js';
 
+/** @import { Tone } from '../../lib/widgets.js' */
+/** @import { Cluster, Timeline } from './model.js' */
+
 /** The periods that the charts can show, each with the distance between the labels of its time axis. */
 export const RANGES = [
   { id: '1m', label: '1 min', ms: 60_000, tickMs: 15_000 },
@@ -14,6 +17,7 @@ export const RANGES = [
   { id: '15m', label: '15 min', ms: 900_000, tickMs: 180_000 },
 ];
 
+/** @type {Tone[]} */
 const TONES = ['info', 'accent', 'success', 'warning', 'neutral'];
 const CLUSTER_CHARTS = [
   {
@@ -73,10 +77,16 @@ export function activity(cluster, timeline, { range, cursor }, choose) {
 }
 
 // Proto JSON omits zeros, so a missing field of a present point is 0.
+/**
+ * @param {string} name
+ * @param {string} field
+ * @param {Tone} tone
+ */
 function rate(name, field, tone, dashed = false) {
   return { name, tone, dashed, value: (point) => point[field] ?? 0 };
 }
 
+/** @returns {import('./chart.js').Series[]} */
 function percentiles(field) {
   return [
     { name: 'p50', tone: 'info', value: (point) => point[field]?.p50Ms },

@@ -5,6 +5,8 @@ import { NONE, formatTime } from '../../lib/format.js';
 import { card } from '../../lib/ui.js';
 import { POINT_MS } from './model.js';
 
+/** @import { Tone } from '../../lib/widgets.js' */
+
 const Y_STEPS_MAX = 4;
 // A time label closer than this percentage to an edge would be cut off.
 const EDGE = 4;
@@ -27,10 +29,11 @@ const KEY_STEPS = { ArrowLeft: -1, ArrowRight: 1, PageDown: -15, PageUp: 15, Hom
  * @param {Axis} axis
  */
 export function chart({ title, unit, series, format, least = 1, binary = false, isPartial = () => false }, axis) {
-  const values = series.flatMap(({ value }) => axis.points.map(value)).filter(Number.isFinite);
+  const values = /** @type {number[]} */ (
+    series.flatMap(({ value }) => axis.points.map(value)).filter(Number.isFinite));
   const ticks = valueTicks(values.reduce((most, value) => Math.max(most, value), least), binary);
   const x = (at) => round((100 * (at - axis.start)) / (axis.end - axis.start));
-  const y = (value) => round(100 - (100 * value) / ticks.at(-1));
+  const y = (value) => round(100 - (100 * value) / /** @type {number} */ (ticks.at(-1)));
   const at = clamp(axis.cursor ?? axis.end, axis);
   const point = axis.points.find((candidate) => candidate.at === at);
   const readings = series.map((line) => ({ ...line, reading: point && line.value(point) }));
@@ -88,7 +91,7 @@ function valueTicks(most, binary) {
   const smallest = most / Y_STEPS_MAX;
   const magnitude = 10 ** Math.floor(Math.log10(smallest));
   const decimal = [1, 2, 5, 10].map((factor) => factor * magnitude).find((step) => step >= smallest);
-  const step = binary ? 2 ** Math.max(0, Math.ceil(Math.log2(smallest))) : decimal;
+  const step = binary ? 2 ** Math.max(0, Math.ceil(Math.log2(smallest))) : /** @type {number} */ (decimal);
   return Array.from({ length: Math.ceil(most / step) + 1 }, (_, index) => index * step);
 }
 
@@ -131,6 +134,7 @@ function cursor(left, readings, y) {
   return [svg('line', { class: 'cursor', x1: `${left}%`, x2: `${left}%`, y1: 0, y2: '100%' }), dots];
 }
 
+/** @param {Series} line */
 function style({ tone, dashed }) {
   return [`tone-${tone}`, dashed && 'dashed'];
 }

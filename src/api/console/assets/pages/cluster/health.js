@@ -4,6 +4,8 @@ import { h } from '../../lib/dom.js';
 import { NONE, formatCount, formatDuration, formatNumber, plural, timeMs } from '../../lib/format.js';
 import { badge, card, copyButton, notice, stats } from '../../lib/ui.js';
 
+/** @import { Tone } from '../../lib/widgets.js' */
+
 const SEVERITIES = {
   SEVERITY_CRITICAL: ['Critical', 'danger'],
   SEVERITY_ERROR: ['Error', 'danger'],
@@ -47,6 +49,7 @@ export function figures(cluster, point) {
   ]);
 }
 
+/** @returns {[Tone, string]} */
 function verdict(cluster) {
   if (cluster.quorumLost) return ['danger', 'Quorum lost'];
   if (cluster.problems.some(({ severity }) => severity === 'SEVERITY_CRITICAL')) return ['danger', 'Unhealthy'];
@@ -90,7 +93,7 @@ function backup({ backup: state, time }) {
   if (!state) return { value: NONE, hint: 'Not configured' };
   const hint = state.isScheduled ? 'Scheduled' : 'No schedule';
   if (!state.currentAsOf) return { value: 'None yet', hint };
-  return { value: formatDuration(Math.round((time - timeMs(state.currentAsOf)) / 1000) * 1000), hint };
+  return { value: formatDuration(Math.round((time - (timeMs(state.currentAsOf) ?? 0)) / 1000) * 1000), hint };
 }
 
 function archival({ isArchiving, archiveBacklog, archiveOldestAgeMs, groups }) {

@@ -11,6 +11,9 @@ import { Timeline, describeCluster } from './model.js';
 import { nodes } from './nodes.js';
 import { shards } from './shards.js';
 
+/** @import { Failure } from '../../lib/api.js' */
+/** @import { Cluster } from './model.js' */
+
 const REFRESH_MS = 1000;
 // A node responds within two seconds, even if its peers hang.
 const TIMEOUT_MS = 5000;
@@ -21,7 +24,9 @@ export function render(root, { query, signal }) {
   const range = RANGES.find(({ id }) => id === query.get('range')) ?? RANGES[1];
   const choices = { range, layout: query.get('shards'), cursor: null };
   const [top, charts] = [h('div', { class: 'stack' }), h('div', { class: 'stack' })];
+  /** @type {Cluster|null} */
   let cluster = null;
+  /** @type {Failure|null} */
   let failure = null;
 
   const drawCharts = () => patch(charts, cluster && activity(cluster, timeline, choices, choose));
@@ -48,7 +53,7 @@ export function render(root, { query, signal }) {
       [cluster, failure] = [describeCluster(status), null];
     } catch (error) {
       if (isAbort(error)) return false;
-      failure = error;
+      failure = /** @type {Failure} */ (error);
     }
     const isDenied = failure?.code === Code.PERMISSION_DENIED;
     if (isDenied) cluster = null;

@@ -13,7 +13,8 @@ const RECENT_MS = 10_000;
 const CLOCK_STEP_MS_MIN = 5000;
 
 /**
- * @typedef {Object} Cluster The fields of `Overview`, and:
+ * @typedef {Object} Cluster The fields of `Overview`, among them:
+ * @property {Object[]} groups each `Overview.Group`
  * @property {Object[]} nodes each `Overview.Node`, with its `member`, its `report` (a `NodeStatus`, unless it did not
  *   respond), `location` (such as `west/a`, or empty) and `lastSeenMs`. The nodes of a zone are adjacent
  * @property {number} time the responding node's time, in Unix milliseconds
@@ -21,7 +22,10 @@ const CLOCK_STEP_MS_MIN = 5000;
  * @property {(nodeId: string) => string} label returns a name such as `node 3 (n3)`
  */
 
-/** Returns the {@link Cluster} that a response with an overview describes. */
+/**
+ * Returns what a response with an overview describes.
+ * @returns {Cluster}
+ */
 export function describeCluster(status) {
   if (!status.overview) throw new Error('The node runs an older version, which cannot serve this page.');
   const members = new Map(status.members.map((member) => [member.nodeId, member]));
@@ -57,6 +61,7 @@ function locationOf(member) {
 export class Timeline {
   /** The `StatisticsPoint`s, oldest first, each with `at` in Unix milliseconds. */
   points = [];
+  /** @type {number|null} */
   #time = null;
   #receivedAt = 0;
 
@@ -67,7 +72,7 @@ export class Timeline {
 
   /** Adds the points of a response. */
   add(status) {
-    const [time, now] = [timeMs(status.time), performance.now()];
+    const [time, now] = [/** @type {number} */ (timeMs(status.time)), performance.now()];
     const step = this.#time === null ? 0 : time - this.#time - (now - this.#receivedAt);
     [this.#time, this.#receivedAt] = [time, now];
     // After a step of the node's clock, old and new times do not fit together. The next request fetches all points.
@@ -83,6 +88,6 @@ export class Timeline {
   /** Returns the newest point if it is recent, and otherwise `null`. */
   latest() {
     const point = this.points.at(-1);
-    return point && this.#time - point.at <= RECENT_MS ? point : null;
+    return point && (this.#time ?? 0) - point.at <= RECENT_MS ? point : null;
   }
 }

@@ -4,7 +4,11 @@ import { h } from '../../lib/dom.js';
 import { formatCount, plural } from '../../lib/format.js';
 import { badge, card, table, tabs } from '../../lib/ui.js';
 
+/** @import { Tone } from '../../lib/widgets.js' */
+/** @import { Cluster } from './model.js' */
+
 // Each role has its own symbol, so that the grid does not depend on colour.
+/** @type {Map<string, {name: string, symbol: string, tone: Tone}>} */
 const ROLES = new Map([
   ['leader', { name: 'Leader', symbol: 'L', tone: 'success' }],
   ['follower', { name: 'Follower', symbol: '·', tone: 'neutral' }],
@@ -25,7 +29,7 @@ const GRID_COLUMNS = 32;
  */
 export function shards(cluster, chosen, onselect) {
   const fitting = cluster.groups.length > TABLE_GROUPS_MAX ? 'grid' : 'table';
-  const current = LAYOUTS.some(({ id }) => id === chosen) ? chosen : fitting;
+  const current = LAYOUTS.some(({ id }) => id === chosen) ? /** @type {string} */ (chosen) : fitting;
   // A removed node can remain a voter for a while.
   const replicas = cluster.groups.flatMap((group) => group.replicas ?? []);
   const nodeIds = [...new Set([...cluster.nodes, ...replicas].map(({ nodeId }) => nodeId))];

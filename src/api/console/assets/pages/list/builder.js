@@ -7,6 +7,8 @@ import { quote } from '../../lib/format.js';
 import { preference } from '../../lib/preferences.js';
 import { button, errorText, formDialog, toast } from '../../lib/ui.js';
 
+/** @import { Field } from '../../lib/dialogs.js' */
+
 const LABELS = new Map([
   ['=', 'is'], ['!=', 'is not'], ['>', 'is above'], ['>=', 'is at least'], ['<', 'is below'], ['<=', 'is at most'],
   ['STARTS_WITH', 'starts with'], ['IN', 'is one of'], ['BETWEEN', 'is between'], ['IS NULL', 'is not set'],
@@ -50,10 +52,10 @@ export async function buildFilter(loadAttributes, current) {
     title: 'Build a filter', submitLabel: 'Apply', wide: true, submit,
     message: h('div', { class: 'stack' }, list,
       h('div', null, button('Add a condition', { small: true, icon: 'plus', onclick: add }))),
-    fields: [
+    fields: /** @type {Field[]} */ ([
       { name: 'join', label: 'Match', type: 'select', options },
       current && { name: 'keeps', label: 'And the current filter', type: 'checkbox', value: true, help },
-    ].filter(Boolean),
+    ].filter(Boolean)),
   });
 }
 
@@ -72,7 +74,7 @@ function conditionRow(attributes, remove) {
     showValues();
   };
   const showValues = () => {
-    const typed = [...values.children].map((input) => input.value);
+    const typed = [...values.children].map((input) => /** @type {HTMLInputElement|HTMLSelectElement} */ (input).value);
     const labels = { BETWEEN: ['From', 'To'], 'IS NULL': [], 'IS NOT NULL': [] }[operator.value] ?? ['Value'];
     replace(values, labels.map((label, index) => {
       const props = { 'aria-label': label, required: true, value: typed[index] };
@@ -83,7 +85,7 @@ function conditionRow(attributes, remove) {
     }));
   };
   const text = () => {
-    const typed = [...values.children].map((input) => input.value);
+    const typed = [...values.children].map((input) => /** @type {HTMLInputElement|HTMLSelectElement} */ (input).value);
     const write = (value) => literal(type(), value);
     const operand = operator.value === 'IN'
       ? `(${typed[0].split(',').map((value) => value.trim()).filter(Boolean).map(write).join(', ')})`

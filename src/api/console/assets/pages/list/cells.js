@@ -26,7 +26,8 @@ export function workflowsHref(namespace, attribute, value, parameters = {}) {
 /** Returns the time between two timestamps, or since the first if the second is missing. */
 export function elapsed(start, end) {
   if (!start) return null;
-  return formatDuration(end ? timeMs(end) - timeMs(start) : Math.round((serverNow() - timeMs(start)) / 1000) * 1000);
+  const from = timeMs(start) ?? 0;
+  return formatDuration(end ? (timeMs(end) ?? 0) - from : Math.round((serverNow() - from) / 1000) * 1000);
 }
 
 /** Returns the `columns` and `key` of a table of `WorkflowExecutionInfo` messages, with links into `section`. */

@@ -12,6 +12,9 @@ import { href, navigate, runHref, setQuery } from '../../lib/router.js';
 import { button, errorText, field, formDialog, icon, idText, time, toast } from '../../lib/ui.js';
 import { searchAttributes } from './attributes.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { PageContext } from '../../lib/router.js' */
+
 const COLUMNS_MAX = 20;
 /** The attribute of each default column, by its title. */
 const DEFAULTS = new Map([
@@ -21,13 +24,14 @@ const DEFAULTS = new Map([
 
 /**
  * Returns `table` with the user's choice of `columns`, and with `tools`, the button that changes it.
+ * @param {PageContext} context
  * @param {{columns: Object[]}} table has the default columns
  */
 export function chosenColumns({ params: { namespace }, query: url, signal }, table) {
   const key = `columns.${namespace}`;
   // In the address, the choice becomes part of links and saved views.
   if (!url.has('columns') && preference(key)) {
-    url.set('columns', preference(key));
+    url.set('columns', /** @type {string} */ (preference(key)));
     setQuery({ columns: preference(key) });
   }
   const defaults = new Map(table.columns.map((column) => [DEFAULTS.get(column.title) ?? column.title, column]));
@@ -60,8 +64,14 @@ export function chosenColumns({ params: { namespace }, query: url, signal }, tab
 /** The system attributes that are fields of a `WorkflowExecutionInfo`, besides those of the default columns. */
 function systemColumns(namespace) {
   const count = (title, cell) => ({ title, class: 'numeric', cell });
+  /**
+   * @param {string} title
+   * @param {string} name
+   * @param {string} id
+   */
   const relative = (title, name, id) => ({
     title, class: 'secondary',
+    /** @param {Message} row */
     cell: ({ [name]: run }) => run && idText(run[id], runHref(namespace, run.workflowId, run.runId)),
   });
   return Object.entries({
@@ -115,7 +125,7 @@ function askForColumns(offered, shown, known) {
     disabled: name === 'WorkflowId' && shown.includes(name),
   }));
   const submit = () => {
-    const chosen = [...offered].filter((_, index) => boxes[index].querySelector('input').checked);
+    const chosen = [...offered].filter((_, index) => boxes[index].querySelector('input')?.checked);
     if (chosen.length > COLUMNS_MAX) throw new Error(`Choose at most ${COLUMNS_MAX} columns.`);
     // Columns with a title of their own keep their usual order.
     const rank = (name) => (known.has(name) ? [...known.keys()].indexOf(name) : known.size);

@@ -8,15 +8,23 @@ import { preference, setPreference } from '../../lib/preferences.js';
 import { navigate } from '../../lib/router.js';
 import { button, card, emptyState, live, table } from '../../lib/ui.js';
 
+/** @import { Child } from '../../lib/dom.js' */
+/** @import { Column } from '../../lib/widgets.js' */
+
 /** The number of rows to ask for. */
 export const PAGE_SIZE = 50;
 const EARLIER_PAGES_MAX = 200;
 
 /**
- * Returns the table with its controls.
- * @param {{label: string, columns: Object[], key: Function, empty: () => Child, signal: AbortSignal,
+ * @typedef {{label: string, columns: Column[], key: (row) => string, empty: () => Child, signal: AbortSignal,
  *   load: (token?: string) => Promise<{rows?: Object[], nextPageToken?: string}>, failed?: (error) => Child,
- *   isCostly?: boolean, controls?: Child}} options a costly list refreshes only on request. See `table` and `live`
+ *   isCostly?: boolean, controls?: Child}} PagedOptions
+ * A costly list refreshes only on request. See `table` and `live`.
+ */
+
+/**
+ * Returns the table with its controls.
+ * @param {PagedOptions} options
  */
 export function pagedTable({ label, columns, key, empty, load, failed, isCostly = false, controls, signal }) {
   const token = new URLSearchParams(location.search).get('page') ?? undefined;

@@ -13,23 +13,32 @@ import { buildFilter } from './builder.js';
 import { isRefreshPaused, pagedTable } from './paged.js';
 import { savedViews } from './views.js';
 
+/** @import { Failure } from '../../lib/api.js' */
+/** @import { Child } from '../../lib/dom.js' */
+/** @import { PageContext } from '../../lib/router.js' */
+/** @import { PagedOptions } from './paged.js' */
+
 // The end of the server's message. Its start is Temporal's, with a position in an SQL statement that users never see.
 const SYNTAX_ERROR = /\((\d+) characters into the query(: expected .*)?\)$/;
 const EXCERPT_CHARS = 60;
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
 /**
+ * @typedef {Object} SearchOptions
+ * @property {string} section the page's path segment
+ * @property {string} idAttribute the attribute that holds a row's id
+ * @property {[string, string][]} examples descriptions and their queries
+ * @property {(query: string, token?: string) => Promise<Object>} search takes the place of `load`
+ * @property {string} [countMethod] the RPC that counts by status
+ * @property {[string, string][]} [attributes] names and types to complete instead of those of workflows
+ * @property {boolean} [lacksCustomAttributes]
+ * @property {Child} [tools] further buttons beside the filter field
+ */
+
+/**
  * Returns the parts of a list page below its header. The URL holds the `query`, `status`, `columns` and `page`.
- * @param {{params: Object, query: URLSearchParams, signal: AbortSignal}} context the page's context
- * @param {Object} list the options of `pagedTable`, and:
- * @param {string} list.section the page's path segment
- * @param {string} list.idAttribute the attribute that holds a row's id
- * @param {[string, string][]} list.examples descriptions and their queries
- * @param {(query: string, token?: string) => Promise<Object>} list.search takes the place of `load`
- * @param {string} [list.countMethod] the RPC that counts by status
- * @param {[string, string][]} [list.attributes] names and types to complete instead of those of workflows
- * @param {boolean} [list.lacksCustomAttributes]
- * @param {Child} [list.tools] further buttons beside the filter field
+ * @param {PageContext} context
+ * @param {Omit<PagedOptions, 'load'|'signal'> & SearchOptions} list
  */
 export function searchableList({ params: { namespace }, query: url, signal }, list) {
   const query = url.get('query')?.trim() ?? '';
@@ -46,7 +55,7 @@ export function searchableList({ params: { namespace }, query: url, signal }, li
       return await list.search(status ? narrow(query, `ExecutionStatus = ${quote(status)}`) : query, token);
     } catch (error) {
       // The error should describe the text that the user typed, so it comes from that text alone if possible.
-      if (status && error.code === Code.INVALID_ARGUMENT) await list.search(query);
+      if (status && /** @type {Failure} */ (error).code === Code.INVALID_ARGUMENT) await list.search(query);
       throw error;
     }
   };

@@ -9,6 +9,8 @@ const PARTS = ['query', 'status', 'columns'];
 
 /**
  * Returns the `element` that lists the views, and the `button` that saves the current one.
+ * @param {string} namespace
+ * @param {string} section
  * @param {{query: string, status: ?string, columns: ?string}} current the parameters of the URL
  * @param {(changes: Object) => string} link
  */

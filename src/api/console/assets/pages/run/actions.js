@@ -13,9 +13,14 @@ import { endsTask } from './history.js';
 import { INPUT_FIELD, loadMetadata } from './query-tab.js';
 import { sendUpdate } from './update.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { Field } from '../../lib/dialogs.js' */
+/** @import { Child } from '../../lib/dom.js' */
+
 /** The reset dialog offers the first workflow task and this many of the last. The History tab offers all. */
 const RESET_POINTS_MAX = 200;
 const REAPPLIED = { SIGNAL: 'signals', UPDATE: 'updates', NEXUS: 'results of Nexus operations' };
+/** @type {Field} */
 const REASON_FIELD = { name: 'reason', label: 'Reason', help: "It is recorded in the run's history." };
 /** The runs whose history is being downloaded. */
 const downloading = new WeakSet();
@@ -53,7 +58,13 @@ function unavailable(run) {
   return denied(run.namespace, 'write') ?? (run.isGone ? 'The run is no longer in the cluster' : null);
 }
 
-/** Opens a dialog that names the run. `request(values)` returns the request's own fields. Resolves to the response. */
+/**
+ * Opens a dialog that names the run. `request(values)` returns the request's own fields. Resolves to the response.
+ * @param {import('./run.js').Run} run
+ * @param {string} method
+ * @param {{title: string, explanation: Child, fields: Field[], submitLabel: string, danger?: boolean, done: string,
+ *   request: (values) => Message|Promise<Message>}} options
+ */
 async function act(run, method, { explanation, request, done, ...options }) {
   const target = keyValues([['Workflow ID', idText(run.workflowId)], ['Run ID', idText(run.runId)]]);
   const common = { workflowExecution: run.execution, identity: identity() };
@@ -65,7 +76,7 @@ async function act(run, method, { explanation, request, done, ...options }) {
     submit: async (values) => run.call(method, { ...common, ...(await request(values)) }, { signal: undefined }),
   });
   if (response) toast(done);
-  run.refresh();
+  run.refresh?.();
   return response;
 }
 
@@ -142,7 +153,7 @@ async function reset(run, eventId = run.history.lastTaskId) {
     fields: [
       { name: 'point', label: 'Workflow task', type: 'select', value: eventId, options: resetPoints(run, eventId) },
       ...Object.entries(REAPPLIED).map(([name, text]) =>
-        ({ name, label: `Reapply later ${text}`, type: 'checkbox', value: true })),
+        ({ name, label: `Reapply later ${text}`, type: /** @type {const} */ ('checkbox'), value: true })),
       REASON_FIELD,
     ],
     submitLabel: 'Reset',

@@ -3,6 +3,8 @@
 import { timeMs } from '../../lib/format.js';
 import { at, name, say } from './phrase.js';
 
+/** @import { Message } from '../../lib/api.js' */
+
 /** Returns whether the described run waits for a workflow limit. */
 export function waitsForLimit(description) {
   return Boolean(description?.workflowExecutionInfo?.searchAttributes?.indexedFields?.TemporalWaitsForLimit);
@@ -13,7 +15,7 @@ export function waitsForLimit(description) {
  * @returns {import('./waiting.js').Reason}
  */
 export function explainAdmission({ description, workflowLimits = [] }) {
-  const since = at(timeMs(description.pendingWorkflowTask?.scheduledTime));
+  const since = at(timeMs(description?.pendingWorkflowTask?.scheduledTime));
   const which = workflowLimits.map(fullLimit).find(Boolean) ?? 'a workflow limit';
   return {
     kind: 'workflow-limit',
@@ -23,7 +25,10 @@ export function explainAdmission({ description, workflowLimits = [] }) {
   };
 }
 
-/** Names a limit if it stops the only fairness key that its status describes. */
+/**
+ * Names a limit if it stops the only fairness key that its status describes.
+ * @param {Message} queue
+ */
 function fullLimit({ workflowType, limit, status }) {
   const [key] = status?.keys ?? [];
   const types = workflowType ? say`type ${name(workflowType)}` : 'all types';

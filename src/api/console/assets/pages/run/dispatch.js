@@ -3,6 +3,8 @@
 import { timeMs } from '../../lib/format.js';
 import { at, name, say } from './phrase.js';
 
+/** @import { Message } from '../../lib/api.js' */
+
 /** A worker with a free slot renews its poll every 60 s, but the server lists it for five minutes. */
 const POLLER_GONE_MS = 90_000;
 /** An open poll takes a task at once, so a task that has waited this long has met none. */
@@ -115,6 +117,10 @@ function concurrencyLimit(task, { limit, status }) {
   };
 }
 
+/**
+ * @param {Task} task
+ * @param {Message} queue
+ */
 function rateLimit(task, { stats, effectiveRateLimit, config }) {
   if (!stats?.rateLimitingActive) return undefined;
   const source = effectiveRateLimit?.rateLimitSource;

@@ -44,10 +44,13 @@ const kinds = new Map();
 
 /** Returns an event's `...EventAttributes` field. */
 export function attributesOf(event) {
-  return event?.[Object.keys(event).find((key) => key.endsWith('EventAttributes'))] ?? {};
+  return event?.[Object.keys(event).find((key) => key.endsWith('EventAttributes')) ?? ''] ?? {};
 }
 
-/** Returns the `Entry` of an event in proto JSON. */
+/**
+ * Returns the `Entry` of an event in proto JSON.
+ * @returns {Entry}
+ */
 export function summarize(event) {
   const attributes = attributesOf(event);
   const { type, category, failed } = kindOf(event.eventType);
@@ -56,7 +59,7 @@ export function summarize(event) {
   const summary = summaryOf(event);
   return {
     id: Number(event.eventId),
-    time: timeMs(event.eventTime),
+    time: /** @type {number} */ (timeMs(event.eventTime)),
     type,
     category,
     name: clip(nameOf(attributes), TEXT_MAX),

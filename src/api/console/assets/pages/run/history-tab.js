@@ -93,6 +93,11 @@ export function wordsOf(text) {
   return text.toLowerCase().split(/\s+/).filter(Boolean);
 }
 
+/**
+ * @param {import('./history.js').History} history
+ * @param {Record<string, string>} choice
+ * @param {PayloadSearch} deep
+ */
 function matchingIds(history, { type, search }, deep) {
   const words = wordsOf(search);
   const hasWords = (entry) => {

@@ -101,6 +101,7 @@ function tabPanel(run, initial, query) {
     const items = [...offered].map(([id, { label }]) => ({ id, label, count: count(id) }));
     patch(bar, tabs({ label: 'Run', current, items, onselect }));
     if (!created.has(current)) {
+      // @ts-expect-error: `current` is always a key of `TABS`.
       created.set(current, TABS.get(current).create(run, query));
       element.append(created.get(current).element);
     }

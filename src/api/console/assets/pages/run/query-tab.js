@@ -9,13 +9,19 @@ import { button, card, emptyState, errorText, field, loadingState, notice, poll,
 import { attributesOfFailure } from './events.js';
 import { payloads } from './values.js';
 
+/** @import { Failure } from '../../lib/api.js' */
+/** @import { Field } from '../../lib/dialogs.js' */
+
 const STACK_TRACE = '__stack_trace';
 const METADATA = '__temporal_workflow_metadata';
 const METADATA_RETRY_MS = 10_000;
 const HANDLERS_MAX = 200;
 const INPUT_HELP = 'JSON. For several arguments, put each on its own line.';
 
-/** The form field for the arguments of a signal, an update or a query. */
+/**
+ * The form field for the arguments of a signal, an update or a query.
+ * @type {Field}
+ */
 export const INPUT_FIELD = { name: 'input', label: 'Input', type: 'textarea', help: INPUT_HELP };
 
 /**
@@ -29,7 +35,7 @@ export async function loadMetadata(run, options) {
   try {
     ({ value: metadata, isPrivate } = await valueOf(run, await runQuery(run, METADATA, undefined, options)));
   } catch (error) {
-    mayRetry = Boolean(error.transient);
+    mayRetry = Boolean(/** @type {Failure} */ (error).transient);
   }
   const names = (definitions) => (Array.isArray(definitions) ? definitions : [])
     .map((definition) => definition?.name)
@@ -60,16 +66,17 @@ export function queryTab(run, query) {
     const view = await resultView(run, type, input);
     if (turn === latest) replace(result, view);
   };
+  const control = (name) => /** @type {HTMLInputElement|HTMLTextAreaElement} */ (form.elements.namedItem(name));
   const onsubmit = (event) => {
     event.preventDefault();
-    ask(form.elements.type.value, form.elements.input.value);
+    ask(control('type').value, control('input').value);
   };
   const form = h('form', { class: 'stack', onsubmit },
     handlers, field({ name: 'type', label: 'Query type', required: true }), field(INPUT_FIELD),
     h('div', { class: 'row' }, button('Run query', { type: 'submit', kind: 'primary' }),
       button('Stack trace', { onclick: () => ask(STACK_TRACE) })));
   const choose = (name) => {
-    form.elements.type.value = name;
+    control('type').value = name;
     form.requestSubmit();
   };
   poll(async () => {
@@ -94,8 +101,9 @@ async function resultView(run, type, input) {
     ];
   } catch (error) {
     if (isAbort(error)) return null;
-    const hint = error.code === Code.DEADLINE_EXCEEDED && h('p', null, 'A query needs a running worker.');
-    const failure = error.details?.find((detail) => detail.failure?.encodedAttributes)?.failure;
+    const { code, details } = /** @type {Failure} */ (error);
+    const hint = code === Code.DEADLINE_EXCEEDED && h('p', null, 'A query needs a running worker.');
+    const failure = details?.find((detail) => detail.failure?.encodedAttributes)?.failure;
     const reason = failure ? attributesOfFailure(await decodeLabels(failure, { namespace: run.namespace })) : error;
     return notice('danger', h('p', null, errorText(reason)), hint);
   }

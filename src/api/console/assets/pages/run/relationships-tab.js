@@ -24,7 +24,7 @@ export function relationshipsTab(run) {
   const view = ([ancestors, descendants, runs]) => [familyCard(run, ancestors, descendants), runsCard(run, runs)];
   // Refreshing stops while another tab is shown.
   let isPaused = false;
-  const paused = () => (isPaused = element.hidden);
+  const paused = () => (isPaused = /** @type {boolean} */ (element.hidden));
   const refresh = live(element, { load, view, paused, signal: run.signal });
   const update = () => {
     if (isPaused) refresh();

@@ -14,6 +14,8 @@ import { History, isFinal, quarantineOf } from './history.js';
 import { loadMetadata } from './query-tab.js';
 import { TONES, explain, isOpen, readyTasks } from './waiting.js';
 
+/** @import { Failure, Message } from '../../lib/api.js' */
+
 const REFRESH_MS = 2000;
 /** Bounds the calls of one refresh. A task on a further queue gets a general explanation. */
 const QUEUES_MAX = 6;
@@ -40,7 +42,10 @@ export class Run {
   #changed;
   #description;
   #error;
-  /** The `queues`, `listed` and `limits` of the run's ready tasks, and its `workflowLimits`. */
+  /**
+   * The `queues`, `listed` and `limits` of the run's ready tasks, and its `workflowLimits`.
+   * @type {Pick<import('./waiting.js').Facts, 'queues'|'listed'|'limits'|'workflowLimits'>}
+   */
   #dispatch = { queues: {}, limits: {}, workflowLimits: [] };
   #children = {};
   #childrenDue = 0;
@@ -52,10 +57,14 @@ export class Run {
   /**
    * Loads the run, or the workflow's latest if there is no run id, until `signal` aborts. With `events`, it shows
    * that history instead.
+   * @param {{namespace: string, workflowId: string, runId?: string, events?: Message[]}} params
+   * @param {AbortSignal} signal
    * @param {() => void} changed called whenever something has been read
    */
   constructor({ namespace, workflowId, runId, events }, signal, changed) {
-    Object.assign(this, { namespace, workflowId, signal });
+    this.namespace = namespace;
+    this.workflowId = workflowId;
+    this.signal = signal;
     this.#runId = runId;
     this.#changed = changed;
     if (events) {
@@ -111,7 +120,7 @@ export class Run {
 
   /** The current time on the run's clock, in milliseconds. */
   get now() {
-    if (this.isImported) return this.history.entries.at(-1)?.time;
+    if (this.isImported) return this.history?.entries.at(-1)?.time;
     return serverNow() + this.#skipped;
   }
 
@@ -152,7 +161,7 @@ export class Run {
       this.#accept(await decodeLabels(description, this));
     } catch (error) {
       if (isAbort(error)) return false;
-      this.isGone = error.code === Code.NOT_FOUND;
+      this.isGone = /** @type {Failure} */ (error).code === Code.NOT_FOUND;
       this.#error = this.isGone ? undefined : error;
       if (this.isGone) this.#readHistory();
       this.#changed();
@@ -180,7 +189,8 @@ export class Run {
 
   #readHistory(events) {
     this.history ??= new History({ namespace: this.namespace, execution: this.execution }, this.signal, () => {
-      if (this.history.length > Number(this.#description?.workflowExecutionInfo.historyLength)) this.refresh();
+      const { length } = /** @type {History} */ (this.history);
+      if (length > Number(this.#description?.workflowExecutionInfo.historyLength)) this.refresh?.();
       this.#changed();
       this.#refreshMetadata();
     }, events);
@@ -188,8 +198,8 @@ export class Run {
 
   /** Only a workflow task can change the current details, so an idle run is queried once. */
   async #refreshMetadata() {
-    const taskId = this.history.lastTaskId;
-    const isIdle = this.isOpen && !this.#description.pendingWorkflowTask && !this.history.taskFailure;
+    const { lastTaskId: taskId, taskFailure } = /** @type {History} */ (this.history);
+    const isIdle = this.isOpen && !this.#description.pendingWorkflowTask && !taskFailure;
     if (!isIdle || taskId === this.#asked.taskId || performance.now() < this.#asked.due) return;
     this.#asked = { taskId, due: Infinity };
     this.metadata = await loadMetadata(this, { timeoutMs: METADATA_TIMEOUT_MS });
@@ -261,10 +271,12 @@ export class Run {
   }
 }
 
-function describeFromHistory({ history: { first, closing, length, memo, searchAttributes }, isImported }) {
+/** @param {Run} run one that is gone, and so has a history */
+function describeFromHistory({ history, isImported }) {
+  const { first, closing, length, memo, searchAttributes } = /** @type {History} */ (history);
   if (!first || !(closing || isImported)) return undefined;
   const start = attributesOf(first);
-  const status = closing ? CLOSING.exec(closing.eventType.replace('EVENT_TYPE_', ''))[1] : 'UNFINISHED';
+  const status = closing ? CLOSING.exec(closing.eventType.replace('EVENT_TYPE_', ''))?.[1] : 'UNFINISHED';
   return {
     executionConfig: { userMetadata: first.userMetadata },
     workflowExecutionInfo: {

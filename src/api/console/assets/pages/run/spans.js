@@ -30,12 +30,16 @@ const OPENERS = new Map([
 const INSTANTS = new Set(['WORKFLOW_EXECUTION_SIGNALED', 'MARKER_RECORDED', 'WORKFLOW_EXECUTION_CANCEL_REQUESTED']);
 const OUTCOME = /(?<!CANCEL_REQUEST)_(COMPLETED|FAILED|TIMED_OUT|CANCELED|TERMINATED|FIRED)$/;
 
-/** Returns the span of a single event. A local activity's marker is written after the activity has ended. */
+/**
+ * Returns the span of a single event. A local activity's marker is written after the activity has ended.
+ * @param {import('./events.js').Entry} entry
+ * @param {Partial<ReturnType<typeof markerOf>>} [marker]
+ */
 function finished(entry, { kind, attempt, from, to } = {}) {
   const outcome = entry.failed ? 'FAILED' : kind === 'Local' ? 'COMPLETED' : undefined;
   // The worker's clock may differ from ours, so only the length is taken from the marker. It is an estimate,
   // because the end is on the workflow's clock.
-  const started = entry.time - (to > from ? to - from : 0);
+  const started = entry.time - (from !== undefined && to !== undefined && to > from ? to - from : 0);
   return { entry, eventIds: [entry.id], kind, attempt, started, ended: entry.time, outcome };
 }
 

@@ -12,6 +12,8 @@ import { clip, name, say } from './phrase.js';
 import { failureView, patchIfChanged } from './values.js';
 import { TONES } from './waiting.js';
 
+/** @import { Message } from '../../lib/api.js' */
+
 const OTHERS_MAX = 20;
 const HANDLERS_MAX = 8;
 const ICONS = { danger: 'error', warning: 'warning', info: 'clock' };
@@ -108,6 +110,10 @@ function advice(run, { remedy, link }) {
   return (remedy || link) && h('p', { class: 'run-advice' }, words, ' ', linkOf(run, link));
 }
 
+/**
+ * @param {import('./run.js').Run} run
+ * @param {{queue?: string, deployment?: string, child?: Message, next?: string, stack?: true, limits?: true}} [link]
+ */
 function linkOf(run, { queue, deployment, child, next, stack, limits } = {}) {
   const { namespace, workflowId, runId } = run;
   const link = (label, ...segments) => h('a', { href: href('namespaces', namespace, ...segments) }, label);

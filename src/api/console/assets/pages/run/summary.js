@@ -10,6 +10,8 @@ import { attributesOf } from './events.js';
 import { queueLink } from './values.js';
 import { requiredVersion } from './waiting.js';
 
+/** @import { Message } from '../../lib/api.js' */
+
 /** Returns the summary. Facts that do not apply to the run are left out. */
 export function summary(run) {
   const facts = [...basics(run), ...limits(run), ...relatives(run)].filter(([, value]) => value);
@@ -21,7 +23,7 @@ function basics(run) {
   const { info, namespace, runId, start } = run;
   const type = info.type?.name ?? '';
   const size = info.historySizeBytes && `, ${formatBytes(info.historySizeBytes)}`;
-  const elapsed = (timeMs(info.closeTime) ?? run.now) - timeMs(info.startTime);
+  const elapsed = (timeMs(info.closeTime) ?? run.now) - (timeMs(info.startTime) ?? 0);
   return [
     ['Type', idText(type, href('namespaces', namespace, 'workflows', { query: `WorkflowType = ${quote(type)}` }))],
     ['Task queue', queueLink(run, info.taskQueue)],
@@ -39,7 +41,7 @@ function basics(run) {
 function limits({ description, info, isOpen, start }) {
   const { runExpirationTime, executionExpirationTime } = description.workflowExtendedInfo ?? {};
   // A run without a timeout has a time in the year 1.
-  const timeouts = [runExpirationTime, executionExpirationTime].map(timeMs).filter((ms) => ms > 0);
+  const timeouts = [runExpirationTime, executionExpirationTime].map((at) => timeMs(at) ?? 0).filter((ms) => ms > 0);
   return [
     ['Times out', isOpen && timeouts.length > 0 && time(Math.min(...timeouts))],
     ['Cron schedule', start.cronSchedule && idText(start.cronSchedule)],
@@ -51,6 +53,7 @@ function limits({ description, info, isOpen, start }) {
 function relatives(run) {
   const { description, history, info, namespace, start, workflowId } = run;
   const sibling = (runId) => runId && runId !== run.runId && idText(runId, runHref(namespace, workflowId, runId));
+  /** @param {Message} [execution] */
   const other = ({ workflowId: id, runId } = {}) =>
     id && id !== workflowId && idText(id, runHref(start.parentWorkflowNamespace ?? namespace, id, runId));
   const scheduledBy = info.searchAttributes?.indexedFields?.TemporalScheduledById;

@@ -8,6 +8,8 @@ import { failureText } from './events.js';
 import { INPUT_FIELD, loadMetadata } from './query-tab.js';
 import { failureView, payloads } from './values.js';
 
+/** @import { Failure } from '../../lib/api.js' */
+
 const STAGE = 'UPDATE_WORKFLOW_EXECUTION_LIFECYCLE_STAGE';
 /** The server ends a long poll after 20 s, unless it is configured otherwise. */
 const TIMEOUT_MS = 70_000;
@@ -63,7 +65,7 @@ function showResult(run, { updateRef, outcome: known }) {
         ? [notice('danger', 'The update failed.'), failureView(run, outcome.failure, { open: false })]
         : [notice('success', 'The update completed.'), outcome.success?.payloads && payloads(run, outcome.success)]);
     } catch (error) {
-      if (error.transient) return true;
+      if (/** @type {Failure} */ (error).transient) return true;
       if (!isAbort(error)) replace(body, notice('danger', errorText(error)));
     }
     return false;

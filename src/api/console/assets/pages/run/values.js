@@ -121,7 +121,7 @@ function scalarView(run, field, value, parent) {
   }
   if (field.endsWith('Time')) return time(value, { millis: true });
   if (/(Timeout|Interval|Backoff|Delay)$/.test(field)) return value === '0s' ? null : formatDuration(value);
-  if (ENUM_FIELD.test(field) && ENUM.test(value)) return enumName(ENUM.exec(value)[1]);
+  if (ENUM_FIELD.test(field) && ENUM.test(value)) return enumName(ENUM.exec(value)?.[1]);
   return text(String(value));
 }
 

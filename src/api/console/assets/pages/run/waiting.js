@@ -6,21 +6,23 @@ import { explainDispatch } from './dispatch.js';
 import { failureText } from './events.js';
 import { at, name, say } from './phrase.js';
 
+/** @import { Message } from '../../lib/api.js' */
+
 /**
  * Messages of the API are in proto JSON, and other times are milliseconds since the Unix epoch.
  * @typedef {object} Facts
  * @property {number} now
  * @property {number} [skipped] How far time skipping has moved the run's clock ahead of `now`.
- * @property {object} [description] The response of `DescribeWorkflowExecution`.
+ * @property {Message} [description] The response of `DescribeWorkflowExecution`.
  * @property {string} [quarantine] Why the workflow is quarantined. There is no description then.
  * @property {boolean} [held] Whether the cluster is held.
- * @property {object} [start] The attributes of the first event.
- * @property {object} [taskFailure] The attributes of the event that ended the last workflow task, if that failed.
+ * @property {Message} [start] The attributes of the first event.
+ * @property {Message} [taskFailure] The attributes of the event that ended the last workflow task, if that failed.
  * @property {import('./spans.js').Span[]} [open] The open spans. Unset until the whole history has been read.
- * @property {Object<string, object>} [queues] Responses of `DescribeTaskQueue`, by `queueKey`.
- * @property {Object<string, object>} [listed] The entries in `ListTaskQueues` of those that lack a poller.
- * @property {Object<string, object>} [limits] Responses of `DescribeConcurrencyLimit`, by `queueKey`.
- * @property {object[]} [workflowLimits] The workflow limits that may apply to a waiting run, each a `LimitedQueue`.
+ * @property {Object<string, Message>} [queues] Responses of `DescribeTaskQueue`, by `queueKey`.
+ * @property {Object<string, Message>} [listed] The entries in `ListTaskQueues` of those that lack a poller.
+ * @property {Object<string, Message>} [limits] Responses of `DescribeConcurrencyLimit`, by `queueKey`.
+ * @property {Message[]} [workflowLimits] The workflow limits that may apply to a waiting run, each a `LimitedQueue`.
  * @property {Object<string, Reason>} [children] The problems of pending children, by run id.
  */
 
@@ -29,9 +31,9 @@ import { at, name, say } from './phrase.js';
  * @property {string} kind A key of `TONES`.
  * @property {import('./phrase.js').Part[]} text One sentence.
  * @property {string} [remedy] Commands are in backticks.
- * @property {object} [failure]
- * @property {object} [activity] The pending activity that it concerns.
- * @property {{queue: string} | {deployment: string} | {child: object} | {stack: true} | {limits: true}} [link]
+ * @property {Message} [failure]
+ * @property {Message} [activity] The pending activity that it concerns.
+ * @property {{queue: string} | {deployment: string} | {child: Message} | {stack: true} | {limits: true}} [link]
  */
 
 /** The kinds of reason with their tones, most urgent first. */
@@ -73,7 +75,7 @@ export function explain(facts) {
   if (facts.quarantine) return [quarantined(facts.quarantine)];
   const { description } = facts;
   const reasons = isOpen(description) ? openReasons(facts) : [];
-  reasons.push(...(description.callbacks ?? []).flatMap(callback));
+  reasons.push(...(description?.callbacks ?? []).flatMap(callback));
   if (facts.held && reasons.length > 0) reasons.push(HELD);
   return reasons.sort((a, b) => URGENCY.indexOf(a.kind) - URGENCY.indexOf(b.kind));
 }
@@ -158,7 +160,7 @@ function startDelay({ description, start, now, skipped = 0 }) {
   const due = timeMs(description.workflowExecutionInfo.executionTime);
   // A signal can wake a run before its delay ends.
   const hasBegun = description.pendingWorkflowTask || Number(description.workflowExecutionInfo.historyLength) > 3;
-  if (!(due > now + skipped) || (hasBegun && !start?.cronSchedule)) return [];
+  if (due === null || !(due > now + skipped) || (hasBegun && !start?.cronSchedule)) return [];
   if (start?.initiator === 'CONTINUE_AS_NEW_INITIATOR_RETRY') {
     const failure = start.continuedFailure;
     const text = say`The workflow starts attempt ${start.attempt} at ${at(due)}${after(failure)}.`;
@@ -222,13 +224,17 @@ function pendingActivity(activity, facts) {
   const started = timeMs(activity.lastStartedTime);
   const heartbeat = timeMs(activity.lastHeartbeatTime);
   const worker = activity.lastWorkerIdentity ? say` on worker ${name(activity.lastWorkerIdentity)}` : '';
-  const sign = heartbeat > started ? say`; its last heartbeat was at ${at(heartbeat)}` : say` since ${at(started)}`;
+  const sign = (heartbeat ?? 0) > (started ?? 0)
+    ? say`; its last heartbeat was at ${at(heartbeat)}` : say` since ${at(started)}`;
   const remedy = lostWorkerNote(activity.activityOptions);
   if (attempt === 1) return { kind: 'running', remedy, text: say`${subject} is running${worker}${sign}.` };
   return { kind: 'retry', failure, remedy, text: say`${subject} is running ${which}${worker}${after(failure)}.` };
 }
 
-/** An activity whose worker has crashed still counts as running, and only a timeout ends it. */
+/**
+ * An activity whose worker has crashed still counts as running, and only a timeout ends it.
+ * @param {Message} [options]
+ */
 function lostWorkerNote({ heartbeatTimeout, startToCloseTimeout } = {}) {
   const [kind, timeout] = [['heartbeat', heartbeatTimeout], ['start-to-close', startToCloseTimeout]]
     .find(([, value]) => durationMs(value) > 0) ?? [];
@@ -288,23 +294,25 @@ function isReady(activity) {
   return activity.state === 'PENDING_ACTIVITY_STATE_SCHEDULED' && !activity.nextAttemptScheduleTime;
 }
 
+/** @returns {import('./dispatch.js').Task} */
 function workflowTask(task, info) {
   return {
     type: 'workflow',
     subject: say`The workflow task`,
     queue: info.taskQueue,
-    since: timeMs(task.scheduledTime),
+    since: /** @type {number} */ (timeMs(task.scheduledTime)),
     pinned: requiredVersion(info),
   };
 }
 
+/** @returns {import('./dispatch.js').Task} */
 function activityTask(activity, info) {
   const queue = activity.activityOptions?.taskQueue?.name ?? info.taskQueue;
   return {
     type: 'activity',
     subject: say`Activity ${name(activity.activityType?.name)}`,
     queue,
-    since: timeMs(activity.scheduledTime),
+    since: /** @type {number} */ (timeMs(activity.scheduledTime)),
     fairnessKey: activity.priority?.fairnessKey || info.priority?.fairnessKey || '',
     pinned: requiredVersion(info),
     // It stays on the workflow's version only if that version has polled its queue, which the API does not report.
@@ -316,6 +324,7 @@ function after(failure) {
   return failure ? say`, after failing with ${name(failureText(failure))}` : '';
 }
 
+/** @param {Message} [pauseInfo] */
 function byWhom({ identity, reason } = {}) {
   return say`${identity ? say` by ${name(identity)}` : ''}${reason ? say`: ${name(reason)}` : ''}`;
 }

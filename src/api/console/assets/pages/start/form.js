@@ -7,6 +7,8 @@ import { exactDuration, parseDuration, quote } from '../../lib/format.js';
 import { decodePayload, jsonPayload, parseArguments, prettyJson } from '../../lib/payloads.js';
 import { changesOf } from '../../lib/ui.js';
 
+/** @import { Field } from '../../lib/dialogs.js' */
+
 /** The title of the fields that are rarely needed. */
 export const MORE = 'More options';
 
@@ -38,8 +40,10 @@ export async function workflowForm({ namespace, signal }, base, examples = []) {
   const texts = inputs.map(({ text }) => text);
   const distinct = (value) => [...new Set(examples.map(value).filter(Boolean))].sort();
   const required = (name, label, value, options) => ({ name, label, value, options, required: true, half: true });
+  /** @returns {Field} */
   const pairs = (name, label, map, placeholder) =>
     ({ name, label, type: 'textarea', rows: 3, value: pairsText(map), placeholder, half: true, section: MORE });
+  /** @type {Field[]} */
   const fields = [
     required('type', 'Workflow type', base.workflowType?.name, distinct((run) => run.type?.name)),
     required('queue', 'Task queue', base.taskQueue?.name, distinct((run) => run.taskQueue)),
