@@ -14,12 +14,13 @@ use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::program::Program;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::FEATURE_LEVEL_MAX;
+use bristlecone_tier::tier;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The task queues of the load programs.
 const QUEUES: [&str; 2] = ["restarts-go", "restarts-python"];
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, in_memory, slow, needs(go_sdk, haproxy, python_sdk))]
 async fn rolling_restarts_behind_haproxy() {
     let binary = server_binary();
     let mut deployment = Deployment::start("restarts", &binary).await;
@@ -33,8 +34,8 @@ async fn rolling_restarts_behind_haproxy() {
     deployment.finish().await;
 }
 
-/// Upgrades from the previous version, rolls back, upgrades again and finalizes. Only the long form runs it.
-#[tokio::test(flavor = "multi_thread")]
+/// Upgrades from the previous version, rolls back, upgrades again and finalizes.
+#[tier(long, in_memory, slow, no_rotation, needs(go_sdk, haproxy, previous_version, python_sdk))]
 async fn rolling_upgrade_behind_haproxy() {
     let (old, new) = (tool("BRISTLECONE_PREVIOUS_BIN"), server_binary());
     let mut deployment = Deployment::start("upgrade", &old).await;
@@ -71,8 +72,7 @@ async fn rolling_upgrade_behind_haproxy() {
     assert_refused(&mut cluster, 3, &old, "the joining node supports feature levels").await;
 }
 
-/// Only the long form runs it.
-#[tokio::test(flavor = "multi_thread")]
+#[tier(long, no_rotation, needs(previous_version))]
 async fn upgrade_by_restoring_a_backup_of_the_previous_version() {
     let mut source = Cluster::unstarted("previous-backup", 1);
     source.node(1).binary = Some(tool("BRISTLECONE_PREVIOUS_BIN"));

@@ -1,7 +1,7 @@
 //! Checks that the simulation's invariants hold, and that they detect the planted bugs.
 //!
 //! `BRISTLECONE_SIM_SEEDS` sets the number of seeds to run, starting at 1. `BRISTLECONE_SIM_BUG_SEEDS` sets how many to
-//! try for each planted bug that no scenario detects.
+//! try for each planted bug that no scenario detects. `BRISTLECONE_SIM_BIN` names another build of the program.
 //!
 //! There is no list of regression seeds, because any change to the server changes what a seed does. A bug found by a
 //! seed is preserved as a deterministic test or as a planted bug.
@@ -15,25 +15,39 @@ use bristlecone_sim::invariants::linearizability::{Runs, find_order};
 use bristlecone_sim::linear::{Call, CallResult, Op};
 use bristlecone_sim::scenarios;
 use bristlecone_storage::planted::Bug;
+use bristlecone_tier::tier;
+
+fn program() -> PathBuf {
+    std::env::var_os("BRISTLECONE_SIM_BIN").map_or_else(|| env!("CARGO_BIN_EXE_sim").into(), PathBuf::from)
+}
 
 fn campaign(first: u64, seeds: u64) -> Campaign {
     let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-    let program = PathBuf::from(env!("CARGO_BIN_EXE_sim"));
-    Campaign { program, first, seeds, jobs, twice_every: 10, plant: None, quiet: false }
+    Campaign { program: program(), first, seeds, jobs, twice_every: 10, plant: None, quiet: false }
 }
 
 fn seeds(variable: &str, usual: u64) -> u64 {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
 }
 
-#[test]
+#[tier(quick, background, slow)]
+fn invariants_hold_for_the_first_seeds() {
+    assert_invariants_hold(2);
+}
+
+#[tier(ci, background, slow)]
 fn invariants_hold_for_all_seeds() {
-    let summary = campaign(1, seeds("BRISTLECONE_SIM_SEEDS", 10)).run().expect("runs");
+    assert_invariants_hold(seeds("BRISTLECONE_SIM_SEEDS", 10));
+}
+
+fn assert_invariants_hold(seeds: u64) {
+    let summary = campaign(1, seeds).run().expect("runs");
     println!("{}", summary.table());
     assert!(summary.passed(), "{}", summary.table());
 }
 
-#[test]
+/// In the `ci` tier, this is covered by the campaign, which runs one of its seeds twice.
+#[tier(long, background)]
 fn same_seed_produces_same_trace() {
     let campaign = campaign(7, 1);
     let hashes: Vec<String> = (0..3).map(|_| campaign::run_seed(&campaign, 7).expect("a run").hash).collect();
@@ -41,11 +55,11 @@ fn same_seed_produces_same_trace() {
 }
 
 fn run_scenario(name: &str, flags: &[&str]) -> Output {
-    let output = Command::new(env!("CARGO_BIN_EXE_sim")).args(["scenario", "--name", name]).args(flags).output();
+    let output = Command::new(program()).args(["scenario", "--name", name]).args(flags).output();
     output.expect("the program runs")
 }
 
-#[test]
+#[tier(ci, background, slow)]
 fn scenarios_pass() {
     for name in scenarios::ALL.iter().map(|(name, _)| *name).collect::<BTreeSet<_>>() {
         let output = run_scenario(name, &[]);
@@ -53,7 +67,8 @@ fn scenarios_pass() {
     }
 }
 
-#[test]
+/// Tests the scenarios and not the server.
+#[tier(long, background, slow, no_rotation)]
 fn scenarios_detect_their_planted_bugs() {
     for &(name, bug) in scenarios::ALL {
         let Some(bug) = bug else { continue };
@@ -63,13 +78,14 @@ fn scenarios_detect_their_planted_bugs() {
     }
 }
 
-#[test]
+#[tier(long, background, slow, no_rotation)]
 fn fifty_nodes_settle() {
-    let status = Command::new(env!("CARGO_BIN_EXE_sim")).args(["scenario", "--name", "fifty-nodes"]).status();
+    let status = Command::new(program()).args(["scenario", "--name", "fifty-nodes"]).status();
     assert!(status.expect("the program runs").success());
 }
 
-#[test]
+/// Tests the invariants and not the server.
+#[tier(long, background, slow, no_rotation)]
 fn planted_bugs_are_found() {
     let seeds = seeds("BRISTLECONE_SIM_BUG_SEEDS", 100);
     let mut missed = Vec::new();

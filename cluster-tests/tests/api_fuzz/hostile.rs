@@ -20,6 +20,7 @@ use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowTy
 use bristlecone_proto::temporal::api::enums::v1::CommandType;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use prost::Message;
 use prost_reflect::MethodDescriptor;
@@ -72,7 +73,7 @@ struct Targets {
     methods: Vec<MethodDescriptor>,
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, alone, slow, needs(cgroups))]
 async fn hostile_callers_harm_nobody_else() {
     let seed = setting("BRISTLECONE_FUZZ_SEED", 1);
     let time = Duration::from_secs(setting("BRISTLECONE_FUZZ_SECONDS", if is_full() { 600 } else { 15 }));

@@ -33,6 +33,7 @@ use bristlecone_cluster_tests::mode::{is_full, setting};
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::API_DESCRIPTORS;
+use bristlecone_tier::tier;
 use futures::{StreamExt, stream};
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use rand::rngs::StdRng;
@@ -69,7 +70,7 @@ const ACCEPTING_PERCENT_MIN: usize = 70;
 /// An RPC that has accepted no request yet gets at least this many, so that short runs also get past its validation.
 const ATTEMPTS_MIN: usize = 40;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow)]
 async fn no_request_harms_the_cluster() {
     let seed = setting("BRISTLECONE_FUZZ_SEED", 1);
     let inputs = setting("BRISTLECONE_FUZZ_INPUTS", if is_full() { 2_000 } else { 10 });

@@ -10,6 +10,7 @@ use bristlecone_proto::temporal::api::enums::v1::HistoryEventFilterType;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_tier::tier;
 use futures::future::{LocalBoxFuture, join_all};
 use futures::{FutureExt, StreamExt, stream};
 use tonic::{Code, Status};
@@ -47,7 +48,7 @@ macro_rules! outcome {
 
 type Outcome<'a> = LocalBoxFuture<'a, Result<(), Status>>;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn rejected_calls_do_not_use_up_the_nodes_rate_limit() {
     let mut cluster = Cluster::unstarted("admission", 1);
     let config = cluster.node(1).dir.with_file_name("dynamic.yaml");
@@ -101,7 +102,7 @@ async fn flood<'a>(api: &Api, message: &str, send: impl Fn() -> Outcome<'a>) {
     start(api, "quiet", &id, &id).await.expect("the quiet namespace is served");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
     const NAME: &str = "recreated";
     let mut cluster = Cluster::unstarted("deleted-waits", 3);

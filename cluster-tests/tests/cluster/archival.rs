@@ -26,6 +26,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_storage::state::keys::{Key, RunRow};
+use bristlecone_tier::tier;
 use futures::future::join_all;
 use serde_json::Value;
 use tonic::Code;
@@ -43,7 +44,7 @@ macro_rules! call {
 }
 use call;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
     let mut cluster = Cluster::unstarted("archival-closing", 1);
     archival::configure(&mut cluster, "");
@@ -80,7 +81,7 @@ async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
     assert_eq!(archived_run_ids(&api).await, closed);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(temporal_cli))]
 async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     let mut cluster = Cluster::unstarted("archival-outage", 1);
     let (root, port) = (archival::shared_directory(&mut cluster), free_port());
@@ -154,7 +155,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     assert_eq!(count_histories(&store.path), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
     let mut cluster = Cluster::unstarted("archival-corrupt", 1);
     let store = Directory::new(archival::shared_directory(&mut cluster));
@@ -198,7 +199,9 @@ async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
     wait_status(&cluster, 1, "no failure", |status| status["backlog"] == 0 && !is_failing(status)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the outage test in this file and the simulation scenario
+/// `archival-under-faults`.
+#[tier(long, slow, needs(azurite, seaweedfs, temporal_cli))]
 async fn no_run_is_lost_when_the_store_stops_and_a_leader_is_killed_in_mid_upload() {
     fail_over(&ObjectStore::s3().await).await;
     if is_full() {

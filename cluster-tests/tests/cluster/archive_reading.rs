@@ -20,6 +20,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryReverseRequest, ListArchivedWorkflowExecutionsRequest,
     ListArchivedWorkflowExecutionsResponse, UpdateNamespaceRequest,
 };
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Status};
@@ -32,7 +33,7 @@ const LONG_RETENTION: Duration = Duration::from_secs(3_600);
 /// A workflow id that must not become part of a path.
 const HOSTILE_ID: &str = "../../-x/ü *";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn histories_are_read_from_the_archive_after_retention() {
     let mut cluster = Cluster::unstarted("archived-histories", 1);
     let uri = archival::shared_directory(&mut cluster);
@@ -90,7 +91,7 @@ async fn histories_are_read_from_the_archive_after_retention() {
     assert_eq!(code(list_page(&api, "", Bytes::new()).await), Code::InvalidArgument);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn records_are_listed_and_the_archive_is_verified_and_exported() {
     let mut cluster = Cluster::unstarted("archived-records", 1);
     let uri = archival::shared_directory(&mut cluster);
@@ -136,7 +137,7 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
     assert_verified_and_exported(&histories, &records, &namespace_id);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn an_encrypted_archive_is_readable_only_with_its_key() {
     let mut cluster = Cluster::unstarted("encrypted-archive", 1);
     let uri = archival::shared_directory(&mut cluster);
@@ -176,7 +177,7 @@ async fn an_encrypted_archive_is_readable_only_with_its_key() {
     assert_success(&run(&["archive", "verify", "--from", &uri, "--key-file", &key]));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(azurite, seaweedfs))]
 async fn a_large_history_is_paged_from_a_cloud_store() {
     read_from(&ObjectStore::s3().await, if mode::is_full() { 90 } else { 6 }).await;
     if mode::is_full() {

@@ -15,6 +15,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, StartWorkflowExecutionRequest,
 };
 use bristlecone_storage::state::keys::{Key, slot_of};
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use hmac::{Hmac, KeyInit, Mac};
 use prost::Message;
@@ -23,7 +24,7 @@ use sha2::Sha256;
 use super::isolation::{edit_rows, register};
 use super::{assert_success, stdout, wait_cli_success};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn only_the_owner_can_read_the_data() {
     fn assert_private(path: &Path) {
         let Ok(metadata) = fs::metadata(path) else { return };
@@ -37,7 +38,7 @@ async fn only_the_owner_can_read_the_data() {
     assert!(stdout(&cluster.command(1, "doctor", &[])).contains("chmod -R go-rwx"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn the_stored_rows_admit_no_node_and_reveal_no_other_namespace() {
     let mut cluster = Cluster::unstarted("leaked-rows", 1);
     let token = Command::new(server_binary()).args(["cluster", "token", "generate"]).output().expect("run the CLI");

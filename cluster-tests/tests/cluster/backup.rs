@@ -16,6 +16,7 @@ use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
 use bristlecone_proto::admin::TransferLeaderRequest;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_tier::tier;
 use serde_json::Value;
 
 use super::rejections::copy_dir;
@@ -23,7 +24,7 @@ use super::{assert_error, assert_success, json, status_with_leaders, stderr, std
 
 const QUEUE: &str = "backup";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn manual_backups_are_incremental_and_encrypted() {
     let mut cluster = Cluster::unstarted("backup-run", 3);
     let store = ObjectStore::directory();
@@ -71,7 +72,8 @@ async fn manual_backups_are_incremental_and_encrypted() {
     wait_error(&cluster, &["run", "--detach"], "different backup keys").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the simulation scenarios `restore-under-faults` and `point-while-log-fails`.
+#[tier(long, slow, needs(go_sdk, seaweedfs))]
 async fn continuous_backup_survives_failovers_and_an_outage() {
     let mut cluster = Cluster::unstarted("backup-continuous", 3);
     let store = ObjectStore::s3().await;
@@ -132,7 +134,7 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     assert!(backups.verify_all() >= 2);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow)]
 async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes() {
     let mut cluster = Cluster::unstarted("backup-gap", 1);
     let (store, port) = (ObjectStore::directory(), free_port());
@@ -206,7 +208,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     assert!(backups.verify_all() >= 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn below_level_2_an_older_copy_of_the_disks_does_not_write_into_the_backups() {
     let (mut cluster, _store, backups) = single_node("backup-rollback", &["--feature-level-max=1"]).await;
     wait_error(&cluster, &["schedule", "--to", &backups.uri, "--full-every", "1d"], "feature level 2").await;
@@ -239,7 +241,7 @@ async fn below_level_2_an_older_copy_of_the_disks_does_not_write_into_the_backup
     assert!(elsewhere.verify_all() >= 2);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
     let (mut cluster, _store, backups) = single_node("backup-copy", &[]).await;
     backups.run(&cluster, &[]).await;
@@ -259,7 +261,7 @@ async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
     assert_eq!(restored_workflows(&backups).await, 12);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn damage_is_found_reported_and_replaced() {
     let port = free_port();
     let (cluster, store, backups) = single_node("backup-damage", &[&format!("--metrics-port={port}")]).await;
@@ -296,7 +298,7 @@ async fn damage_is_found_reported_and_replaced() {
     assert_eq!(backups.verify_all(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn schedule_changes_are_guarded_and_old_bases_expire() {
     let (cluster, store, backups) = single_node("backup-retention", &[]).await;
     let settings = backups.schedule(&cluster, &["--continuous", "--keep", "7d"]).await;
@@ -321,7 +323,8 @@ async fn schedule_changes_are_guarded_and_old_bases_expire() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the simulation scenario `backup-in-restricted-store`.
+#[tier(long, needs(seaweedfs))]
 async fn a_node_without_access_stops_no_backup_even_as_the_coordinator() {
     let mut cluster = Cluster::unstarted("backup-access", 3);
     let store = ObjectStore::s3().await;
@@ -361,7 +364,7 @@ async fn a_node_without_access_stops_no_backup_even_as_the_coordinator() {
     assert_eq!(backups.verify_all(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_clean_stop_stores_a_last_restore_point() {
     for count in [1, 3] {
         let mut cluster = Cluster::unstarted("backup-stop", count);
@@ -381,7 +384,7 @@ async fn a_clean_stop_stores_a_last_restore_point() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn nodes_that_stop_one_by_one_acknowledge_no_write_after_the_last_restore_point() {
     let (mut cluster, store) = (Cluster::start("backup-staggered", 3).await, ObjectStore::directory());
     let backups = Backups::in_store(&store);

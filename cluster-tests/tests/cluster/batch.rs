@@ -18,11 +18,12 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeBatchOperationRequest, DescribeBatchOperationResponse, PollWorkflowTaskQueueRequest,
     RespondWorkflowTaskCompletedRequest, StartBatchOperationRequest,
 };
+use bristlecone_tier::tier;
 use futures::stream::{self, StreamExt};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn batch_processes_each_workflow_once() {
     // Start enough workflows that a job needs several pages to list them.
     let workflows = if is_full() { 2_500 } else { 130 };

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::node::server_binary;
+use bristlecone_tier::tier;
 
 use super::json;
 
@@ -30,7 +31,8 @@ const SCENARIOS: [(&str, u64, &[&str]); 18] = [
     ("schedules", 20, &["--lead", "5", "--within", "3"]),
 ];
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the Go SDK's benchmark.
+#[tier(long)]
 async fn every_scenario_runs_without_errors() {
     let cluster = Cluster::start("bench", 3).await;
     let targets = cluster.addresses().join(",");

@@ -9,6 +9,7 @@ use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceRequest, ListSearchAttributesRequest};
+use bristlecone_tier::tier;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -35,7 +36,7 @@ async fn attributes(cluster: &Cluster, namespace: &str) -> BTreeMap<String, i32>
     response.into_inner().custom_attributes.into_iter().collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn default_namespace_is_created_once_after_failed_first_start() {
     let mut cluster = Cluster::unstarted("bootstrap-once", 1);
     // The first start creates the cluster's metadata, and then fails to write its identity.
@@ -66,7 +67,7 @@ async fn default_namespace_is_created_once_after_failed_first_start() {
     assert_eq!(api.namespace_id().await.expect_err("permanently deleted").code(), Code::NotFound);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn start_dev_creates_requested_namespaces_without_blocking_undelete() {
     let mut cluster = Cluster::unstarted("bootstrap-dev", 1);
     let flags = |text: &str| text.split(' ').map(String::from).collect();

@@ -22,6 +22,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_clie
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::CallbackInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustls::pki_types::PrivateKeyDer;
@@ -51,7 +52,7 @@ struct Paths {
     accepted: BTreeMap<String, (HeaderMap, Bytes)>,
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn callbacks_arrive_or_fail_visibly() {
     let (receiver, port) = Receiver::start().await;
     let base = format!("http://127.0.0.1:{port}");
@@ -114,7 +115,7 @@ async fn callbacks_arrive_or_fail_visibly() {
     assert!(!logs.contains(SECRET));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what_it_is() {
     let (receiver, port) = Receiver::start().await;
     let base = format!("http://127.0.0.1:{port}");

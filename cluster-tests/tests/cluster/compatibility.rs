@@ -21,6 +21,7 @@ use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleAction, SchedulePatch, schedule_action};
 use bristlecone_proto::temporal::api::workflow::v1::{NewWorkflowExecutionInfo, WorkflowExecutionInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1 as rpc;
+use bristlecone_tier::tier;
 use prost::Message;
 use rustix::process::Signal;
 use tonic::Code;
@@ -52,7 +53,7 @@ macro_rules! call {
     }};
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn workflows_behave_as_on_temporal() {
     let mut cluster = Cluster::unstarted("compatibility", 3);
     let config = cluster.node(1).dir.with_file_name("dynamic.yaml");

@@ -15,6 +15,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, PollActivityTaskQueueRequest, StartActivityExecutionRequest,
     TerminateActivityExecutionRequest,
 };
+use bristlecone_tier::tier;
 use serde_json::{Value, json};
 
 use super::{assert_error, status_with_leaders, stdout};
@@ -24,7 +25,9 @@ pub(super) const QUEUE: &str = "exports";
 /// The fairness key of each activity that has been scheduled and not terminated, by activity id.
 pub(super) type Open = BTreeMap<String, &'static str>;
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `a_concurrency_limit_holds_across_splits` and the simulation scenario
+/// `limit-across-failovers`.
+#[tier(long)]
 async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
     let mut cluster = Cluster::unstarted("concurrency", 3);
     let ports = [free_port(), free_port(), free_port()];

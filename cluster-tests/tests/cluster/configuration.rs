@@ -5,6 +5,7 @@ use std::process::{Command, Output};
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::node::server_binary;
+use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json, stdout};
 
@@ -31,7 +32,7 @@ fn problems(report: &serde_json::Value) -> Vec<String> {
     report["problems"].as_array().expect("a list").iter().map(text).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn a_node_starts_with_warnings_and_validate_reports_them_all() {
     let mut cluster = Cluster::unstarted("configuration", 1);
     let dir = cluster.node(1).dir.clone();

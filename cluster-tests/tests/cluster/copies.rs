@@ -10,6 +10,7 @@ use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of
 use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_tier::tier;
 use tokio::sync::oneshot;
 
 const NODES: [usize; 3] = [1, 2, 3];
@@ -93,7 +94,7 @@ fn seed_each_other(cluster: &mut Cluster) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn copies_exit_and_originals_lose_nothing() {
     let mut originals = Cluster::start("originals", 3).await;
     let places = NODES.map(|number| originals.node(number).location.clone());
@@ -128,7 +129,9 @@ async fn copies_exit_and_originals_lose_nothing() {
     assert_workflows_exist(&mut copies, &["before".to_string()]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `copies_exit_and_originals_lose_nothing` and the simulation scenario
+/// `repair-diverged-leader`.
+#[tier(long, idle)]
 async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
     let mut originals = Cluster::start("ahead", 3).await;
     let api = Api::new(&originals.addresses());
@@ -166,7 +169,8 @@ async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
     copies.assert_equal_replicas().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `copies_exit_and_originals_lose_nothing`.
+#[tier(long, idle)]
 async fn paused_node_is_not_displaced_and_nodes_can_change_address() {
     let mut cluster = Cluster::start("moves", 3).await;
     let ids = ["before".to_string()];

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
+use bristlecone_tier::tier;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn corrupt_log_is_detected() {
     let mut cluster = Cluster::start("log", 3).await;
     let histories = write(&cluster).await;
@@ -23,7 +24,7 @@ async fn corrupt_log_is_detected() {
     replace(&mut cluster, &histories).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn corrupt_identity_is_detected() {
     let mut cluster = Cluster::start("identity", 3).await;
     let histories = write(&cluster).await;

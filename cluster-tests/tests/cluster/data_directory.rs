@@ -10,6 +10,7 @@ use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, fetch_status};
 use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::node::{StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_tier::tier;
 use tonic::Code;
 
 use super::{assert_error, assert_success};
@@ -73,7 +74,7 @@ fn require_wrapper(wrapper: &[&str]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn foreign_files_survive_every_start() {
     let mut cluster = Cluster::unstarted("foreign", 1);
     let node = cluster.node(1);
@@ -118,7 +119,7 @@ async fn foreign_files_survive_every_start() {
     assert!(links.iter().all(|(link, _)| data.join(link).is_symlink()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn first_start_rejects_conflicting_files() {
     let mut cluster = Cluster::unstarted("shared", 1);
     let node = cluster.node(1);
@@ -145,7 +146,7 @@ async fn first_start_rejects_conflicting_files() {
     assert_fails(node, node.command(), &link, "No such file").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle, needs(file_permissions))]
 async fn reports_missing_permission() {
     // Drop the capabilities that let root ignore file permissions.
     let capabilities = "-dac_override,-dac_read_search";
@@ -183,7 +184,7 @@ async fn reports_missing_permission() {
     start_dev(node).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle, needs(root))]
 async fn reports_read_only_file_system() {
     let mut cluster = Cluster::unstarted("read-only", 1);
     let node = cluster.node(1);
@@ -195,7 +196,7 @@ async fn reports_read_only_file_system() {
     assert_fails(node, wrapped(&wrapper, &node.command()), &data, "Read-only file system").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn counting_rows_changes_no_file() {
     let rows = |dir: &Path| {
         Command::new(server_binary()).args(["debug", "rows", "--data-dir"]).arg(dir).output().expect("run the command")
@@ -221,7 +222,7 @@ async fn counting_rows_changes_no_file() {
     assert!(files(&node.data_dir()) == before);
 }
 
-#[test]
+#[tier(ci, idle)]
 fn cleaning_a_local_cluster_keeps_other_files() {
     let mut cluster = Cluster::unstarted("clean", 1);
     let dir = cluster.node(1).dir.clone();
@@ -233,7 +234,7 @@ fn cleaning_a_local_cluster_keeps_other_files() {
 }
 
 /// On a busy machine, the script can look at its child before that has executed the server.
-#[test]
+#[tier(ci, idle)]
 fn a_local_node_that_is_slow_to_launch_is_not_reported_as_exited() {
     let mut cluster = Cluster::unstarted("slow-launch", 1);
     let dir = cluster.node(1).dir.clone();

@@ -12,6 +12,7 @@ use std::process::{Command, Output};
 
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::{Cluster, Node};
+use bristlecone_tier::tier;
 
 use crate::pages::Page;
 use crate::{assert_success, stdout, wait_output};
@@ -42,7 +43,7 @@ struct Operator {
     variables: BTreeMap<String, OsString>,
 }
 
-#[test]
+#[tier(ci)]
 fn every_section_with_commands_is_tested() {
     assert_eq!(PAGE.titles(), SECTIONS);
 }

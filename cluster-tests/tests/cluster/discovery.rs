@@ -15,6 +15,7 @@ use bristlecone_cluster_tests::preload::FakeDns;
 use bristlecone_cluster_tests::scrape::{get, metric};
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::record::member::State;
+use bristlecone_tier::tier;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -91,7 +92,7 @@ async fn assert_kept(cluster: &Cluster, id: &str) {
 }
 
 /// The nodes are set up like the pods of a StatefulSet: one port, and one name for all of their addresses.
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     let (mut cluster, port) = (without_roles("together", 3), free_port());
     let flags = format!("--bootstrap-expect=3 --join=all.test:{port} --replace-after=1s --locality=zone=a,region=west");
@@ -156,7 +157,7 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn inconsistent_command_lines_form_no_cluster() {
     let mut cluster = without_roles("inconsistent", 3);
     let [a, b, c] = [1, 2, 3].map(|number| cluster.node(number).location.internal.clone());
@@ -188,7 +189,7 @@ async fn inconsistent_command_lines_form_no_cluster() {
     wait_unready(port, &["node 3 (n3)", "does not respond", "bristlecone cluster remove"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn bootstrap_flag_does_not_serve_a_second_cluster() {
     let mut cluster = without_roles("second", 2);
     let [a, b] = [1, 2].map(|number| cluster.node(number).location.internal.clone());
@@ -219,7 +220,7 @@ async fn bootstrap_flag_does_not_serve_a_second_cluster() {
     wait_rejects_clients(&cluster, 1, "is expected at this address").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle, needs(ipv6))]
 async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     if let Err(error) = TcpListener::bind("[::1]:0") {
         skip(format!("no IPv6 loopback address: {error}"));
@@ -253,7 +254,7 @@ async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     assert!(log.contains("node 1 was removed from the cluster") && log.contains("delete the directory"), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn probes_and_signals_work_while_storage_opens() {
     let mut cluster = without_roles("opening", 1);
     start_dev(cluster.node(1)).await;

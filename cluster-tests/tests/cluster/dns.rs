@@ -8,6 +8,7 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{StartMode, server_binary};
 use bristlecone_cluster_tests::preload::FakeDns;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success};
 
@@ -21,7 +22,7 @@ fn with_host(host: &str, address: &str) -> String {
     address.replace("127.0.0.1", host)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn nodes_connect_despite_dns_failures() {
     let mut cluster = Cluster::unstarted("names", 2);
     let [first, second] = [1, 2].map(|number| {

@@ -14,6 +14,7 @@ use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_storage::vfs::RealVfs;
 use bristlecone_storage::vfs::corruption::{CorruptionKind, Image};
+use bristlecone_tier::tier;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -167,7 +168,8 @@ async fn start_workflows(addresses: &[String], prefix: &str, count: usize, input
     ids
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `corrupt_log_is_detected` and the simulation scenario `repair-with-power-cuts`.
+#[tier(long, idle)]
 async fn corruption_on_one_node_loses_no_acknowledged_write() {
     let full = is_full();
     let mut scenario = Scenario::prepare(full).await;
@@ -201,7 +203,7 @@ async fn corruption_on_one_node_loses_no_acknowledged_write() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn rejects_removal_that_would_break_a_quorum() {
     // With a shard for each node, none splits.
     let mut cluster = Cluster::unstarted("quorum", 5);
@@ -255,7 +257,7 @@ async fn rejects_removal_that_would_break_a_quorum() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn failed_join_does_not_prevent_a_quorum() {
     let mut cluster = Cluster::start("ghost", 3).await;
     let seeds = vec![cluster.node(1).location.internal.clone()];

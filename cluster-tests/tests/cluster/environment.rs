@@ -12,6 +12,7 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::{Cluster, Node, until, within};
+use bristlecone_tier::tier;
 use futures::future::join_all;
 use rustix::fs::{CWD, FileType, Mode, OFlags, fcntl_setfl, mknodat};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -64,7 +65,7 @@ fn make_fifo(path: &Path) {
     mknodat(CWD, path, FileType::Fifo, Mode::RWXU, 0).expect("created");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
     let (_reader, writer) = full_pipe();
     let blocked = || Stdio::from(writer.try_clone().expect("cloned"));
@@ -92,7 +93,7 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
     let (mut cluster, port) = single("stalled-log");
     let node = cluster.node(1);
@@ -117,7 +118,7 @@ async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
     assert!(node.stop().await.success());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn bad_connections_cannot_flood_the_log() {
     let (mut cluster, port) = single("log-flood");
     let node = cluster.node(1);
@@ -137,7 +138,7 @@ async fn bad_connections_cannot_flood_the_log() {
     assert!(log.lines().count() - before < 200 && log.contains("stopped"), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files() {
     let limit = |bytes: u32| format!("limit.maxIDLength: [{{value: {bytes}}}]\n");
     type Replace = fn(&Path);
@@ -178,7 +179,7 @@ async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files(
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn blocking_or_endless_configuration_file_does_not_hang_the_node() {
     let (mut cluster, _) = single("hung-file");
     let node = cluster.node(1);
@@ -197,7 +198,7 @@ async fn blocking_or_endless_configuration_file_does_not_hang_the_node() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn service_links_and_empty_variables_count_as_unset() {
     let mut variables = Vec::new();
     for service in ["BRISTLECONE", "BRISTLECONE_METRICS", "BRISTLECONE_INTERNAL", "TEMPORAL", "TEMPORAL_FRONTEND"] {
@@ -233,7 +234,7 @@ async fn service_links_and_empty_variables_count_as_unset() {
     }
 }
 
-#[test]
+#[tier(ci, idle)]
 fn error_names_the_invalid_variable() {
     let cases: [(&str, &str, &[u8]); 12] = [
         ("start", "BRISTLECONE_METRICS_PORT", b"ninety"),

@@ -7,6 +7,7 @@ use bristlecone_cluster_tests::api::{Api, NAMESPACE, payloads};
 use bristlecone_cluster_tests::scrape;
 use bristlecone_proto::temporal::api::command::v1::{Command, command};
 use bristlecone_proto::temporal::api::common::v1::Payloads;
+use bristlecone_tier::tier;
 use futures::future::join_all;
 
 use super::isolation::{complete, poll_activity, poll_workflow, schedule_activity};
@@ -16,7 +17,7 @@ const ACTIVITIES: usize = 100;
 const INPUT_BYTES: usize = 1 << 10;
 const POLLERS: usize = 50;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn activities_share_one_read_of_their_batch() {
     let (cluster, metrics_port) = Cluster::start_with_metrics("fan-out", 1, 1).await;
     let api = Api::new(&cluster.addresses());

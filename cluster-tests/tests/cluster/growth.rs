@@ -10,6 +10,7 @@ use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of
 use bristlecone_cluster_tests::mode::{is_full, skip};
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 use rand::RngExt;
 
 use super::{stdout, terms};
@@ -20,7 +21,9 @@ const BYTES: usize = 128 << 10;
 const RATE: &str = "16mbit";
 const MOVES_TIMEOUT: Duration = Duration::from_secs(180);
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `moves::leaders_crash_while_shards_move`, the growth test in `placement` and
+/// the simulation scenario `replace-all-nodes`.
+#[tier(long, alone, slow, no_rotation, needs(root, tc))]
 async fn three_nodes_join_and_the_first_three_leave_at_once() {
     // At this level no shard splits, so the moves stay large. `placement.rs` has growth with splits.
     grow_and_replace(&["--feature-level-max=2".to_string()]).await;

@@ -9,10 +9,11 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::preload::FakeDns;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_tier::tier;
 
 use super::{assert_success, stdout, wait_cli_success};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn an_idle_node_is_unready_until_every_peer_resolves_its_new_address() {
     let (mut cluster, port) = (Cluster::unstarted("stale-names", 3), free_port());
     let names = [1, 2, 3].map(|number| FakeDns::install(cluster.node(number)));
@@ -55,7 +56,7 @@ async fn an_idle_node_is_unready_until_every_peer_resolves_its_new_address() {
     wait_cli_success(&cluster, 2, &["health"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn a_file_that_would_stop_a_restart_makes_the_cluster_unhealthy() {
     let mut cluster = Cluster::secured("bad-files", 1);
     let certs = cluster.certs().clone();

@@ -6,6 +6,7 @@ use bristlecone_cluster_tests::node::StartMode;
 use bristlecone_cluster_tests::secure::TlsClient;
 use bristlecone_cluster_tests::wait::within;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use serde_json::{Value, json};
@@ -17,7 +18,7 @@ use tower::ServiceExt;
 const WORKFLOW: &str = "/api/v1/namespaces/default/workflows/w";
 const START: &str = r#"{"workflowType":{"name":"t"},"taskQueue":{"name":"q"},"requestId":"r"}"#;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn calls_are_encrypted_authorized_and_attributed() {
     let mut cluster = Cluster::secured("http-secured", 1);
     let audit = cluster.node(1).dir.join("audit.log");
@@ -67,7 +68,7 @@ async fn calls_are_encrypted_authorized_and_attributed() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn the_port_follows_the_life_of_its_node() {
     let mut cluster = Cluster::unstarted("http-life", 1);
     let address = cluster.http_address(1);

@@ -23,6 +23,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_proto::temporal::api::{activity, update, workflow};
 use bristlecone_storage::state::keys::{Key, slot_of};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use prost_types::FieldMask;
 use tonic::transport::{Channel, Endpoint};
@@ -61,7 +62,7 @@ struct Owned {
     activity_run: String,
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_run_cannot_be_reached_through_a_namespace_that_shares_its_slot() {
     let mut cluster = Cluster::unstarted("isolation", 1);
     cluster.node(1).flags = vec!["--set".into(), "frontend.WorkflowPauseEnabled=true".into()];
@@ -90,7 +91,7 @@ async fn a_run_cannot_be_reached_through_a_namespace_that_shares_its_slot() {
     super::assert_success(&cluster.command(1, "visibility", &["verify"]));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn lagging_node_does_not_reject_new_metadata() {
     let mut cluster = Cluster::start("stale-metadata", 3).await;
     let leader = cluster.leader(META_GROUP).await;

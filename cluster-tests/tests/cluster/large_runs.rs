@@ -21,6 +21,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::protocol::v1::Message;
 use bristlecone_proto::temporal::api::update::v1 as update;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use prost::Name;
 use tokio::task::spawn_blocking;
@@ -41,7 +42,7 @@ const MEMORY_LIMIT_BYTES: u64 = 512 << 20;
 /// Part of the error for a reset that outlasts its call.
 const CONTINUES: &str = "continues by itself";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_run_terminated_for_its_size_is_reset_before_the_upgrade_is_finalized() {
     let (_cluster, api) = cluster("large-suffix", 1, &["--feature-level-max=2"]).await;
     start(&api, NAMESPACE, "w", "q").await.expect("started");
@@ -61,7 +62,7 @@ async fn a_run_terminated_for_its_size_is_reset_before_the_upgrade_is_finalized(
 }
 
 /// In the full form, the run has a million events, and other workflows must not be delayed by 250 ms.
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow, needs(temporal_cli))]
 async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
     let (nodes, events, per_task) = if is_full() { (3, 1_000_000, 5_000) } else { (1, 6_000, 1_500) };
     let (mut cluster, metrics_port) = (Cluster::unstarted("long-run", nodes), free_port());
@@ -145,7 +146,7 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_staged_reset_outlasts_its_call_is_shared_by_requests_and_takes_over_a_permit() {
     let (cluster, api) = cluster("slow-reset", 1, &["--set=bristlecone.resetChunkEvents=1"]).await;
     assert_success(&cluster.command(1, "workflow-limit", &["set", "-n", NAMESPACE, "--all-types", "--max", "1"]));
@@ -185,7 +186,7 @@ async fn a_staged_reset_outlasts_its_call_is_shared_by_requests_and_takes_over_a
     assert_eq!(admitted.workflow_id, "waiting");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_staged_reset_reapplies_a_chain_of_runs_and_remembers_cold_ids() {
     let settings = "--set=bristlecone.resetChunkEvents=2,bristlecone.residentRequestIds=1";
     let (mut cluster, api) = cluster("cold-ids", 1, &[settings]).await;
@@ -229,7 +230,7 @@ async fn a_staged_reset_reapplies_a_chain_of_runs_and_remembers_cold_ids() {
     assert_eq!(history.iter().filter(is_admitted).count(), 1, "only the last update is after the reset point");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_workflow_task_outlasts_its_timeout_while_its_worker_pages() {
     const TIMEOUT: Duration = Duration::from_secs(4);
     const PAGES: u32 = 25;

@@ -12,6 +12,7 @@ use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until, within};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::PollActivityTaskQueueRequest;
+use bristlecone_tier::tier;
 use futures::future::join_all;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -30,7 +31,7 @@ const OPEN_FILES: usize = 256;
 /// Initial bytes for a connection, each of which leaves the handshake incomplete on every port.
 const UNFINISHED: [&[u8]; 4] = [b"", b"PRI * HTTP/2.0\r\n", PREFACE, b"GET /metrics HTTP/1.1\r\nHost: a\r\n"];
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn unread_resets_take_little_memory() {
     let mut cluster = Cluster::start("unread-resets", 1).await;
     let (address, before) = (cluster.address(1), cluster.node(1).peak_memory());
@@ -48,7 +49,7 @@ async fn unread_resets_take_little_memory() {
     assert!(grown.is_some_and(|mib| mib < 100), "the node grew by {grown:?} MiB");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     let (mut cluster, port) = (Cluster::unstarted("floods", 2), free_port());
     let node = cluster.node(1);
@@ -108,7 +109,7 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn operators_are_served_while_every_connection_is_busy() {
     let mut cluster = Cluster::unstarted("busy", 1);
     cluster.node(1).open_files = Some(OPEN_FILES);
@@ -132,7 +133,7 @@ async fn operators_are_served_while_every_connection_is_busy() {
     assert!(Http2::connect(&address).await.is_served(1).await);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn unfinished_handshakes_are_closed_on_every_port() {
     // The second node has no cluster to join, and waits for an operator on its API port.
     let (mut cluster, port) = (Cluster::unstarted("handshakes", 2), free_port());
@@ -170,7 +171,7 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     within("a probe", TIMEOUT, get(port, "/healthz")).await.expect("hung scrapers do not block probes");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn accept_errors_cause_no_busy_loop_or_exit() {
     let server = DevServer::start(&[]).await;
     let limit = getrlimit(Resource::Nofile).maximum;
@@ -192,7 +193,7 @@ async fn accept_errors_cause_no_busy_loop_or_exit() {
     assert!(errors <= 10.0 * started.elapsed().as_secs_f64() + 1.0, "{errors} attempts");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn old_connection_gets_goaway_and_its_calls_finish() {
     let (mut cluster, port) = (Cluster::unstarted("age", 1), free_port());
     let file = cluster.node(1).dir.with_file_name("dynamic.yaml");
@@ -233,7 +234,7 @@ async fn old_connection_gets_goaway_and_its_calls_finish() {
     assert!(metric(port, "listener_goaways{reason=\"age\"}").await >= Some(4.0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn idle_and_dead_connections_are_closed() {
     let idle = async {
         let server = DevServer::start(&["frontend.keepAliveMaxConnectionIdle=1"]).await;
@@ -249,7 +250,7 @@ async fn idle_and_dead_connections_are_closed() {
     within("both connections", TIMEOUT, async { tokio::join!(idle, dead) }).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_stopping_node_finishes_calls_within_the_drain_time() {
     let finished = async {
         // The drain duration is longer than the test's timeout. The test therefore fails if the node waits for idle

@@ -12,6 +12,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_clie
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, PollActivityTaskQueueRequest, QueryWorkflowRequest,
 };
+use bristlecone_tier::tier;
 use tokio::net::{TcpListener, TcpStream};
 use tonic::Request;
 
@@ -20,7 +21,7 @@ use super::{assert_success, status_with_leaders, wait_cli_success};
 /// Longer than the Python SDK retries a call.
 const BEYOND_RETRIES: Duration = Duration::from_secs(11);
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle, slow, needs(go_sdk, python_sdk))]
 async fn waiting_clients_outlast_leader_changes_a_lost_quorum_and_their_node() {
     let mut cluster = Cluster::secured("long-polls", 3);
     let certs = cluster.certs().clone();

@@ -15,6 +15,7 @@ use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest;
+use bristlecone_tier::tier;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use tokio::time::Instant;
@@ -26,14 +27,15 @@ use super::assert_error;
 const LIMIT_MIB: u64 = 512;
 const HONEST_PAUSE: Duration = Duration::from_millis(50);
 
-#[test]
+#[tier(ci)]
 fn rejects_too_small_limit() {
     let arguments = ["start", "--data-dir", "unused", "--bootstrap", "--memory-limit", "100MiB"];
     let output = Command::new(server_binary()).args(arguments).output().expect("run the command");
     assert_error(&output, "a memory limit of 100 MiB is too small: a node needs at least 256 MiB");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `memory::queues` and `hostile` in the API fuzzer.
+#[tier(long, alone, slow, no_rotation)]
 async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     let mut cluster = Cluster::unstarted("memory", 3);
     let metrics_ports = [1, 2, 3].map(|number| {

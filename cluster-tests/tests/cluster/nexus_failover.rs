@@ -11,12 +11,14 @@ use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::CountWorkflowExecutionsRequest;
+use bristlecone_tier::tier;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of workflows that start just before each kill, and again just after it.
 const ORDERS_PER_BATCH: usize = 5;
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the simulation scenario `nexus-one-outcome`.
+#[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn each_operation_has_one_outcome_while_nodes_are_killed() {
     let mut cluster = Cluster::unstarted("nexus-failover", 3);
     for number in cluster.numbers() {

@@ -16,6 +16,7 @@ use bristlecone_cluster_tests::preload::ClockSkew;
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
 use bristlecone_proto::node::{FetchAuthority, Hello, request, response};
+use bristlecone_tier::tier;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
@@ -26,7 +27,7 @@ use intruder::{ANONYMOUS, Certified, Stolen, verdict};
 const QUEUE: &str = "node-tls";
 const WRONG_TOKEN: &str = "the join token is wrong, expired or revoked";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn intruders_learn_nothing_and_change_nothing() {
     let (mut cluster, token, metrics) = (Cluster::unstarted("node-tls-intruders", 1), generate_token(), free_port());
     cluster.node(1).flags = vec![token_flag(&token), format!("--metrics-port={metrics}")];
@@ -113,7 +114,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
     assert!(!output.contains(&token) && !output.contains(expiring));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow, needs(go_sdk))]
 async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     let (mut cluster, token) = (Cluster::first_members("node-tls-rotation", 3), generate_token());
     let token_file = cluster.node(1).dir.with_file_name("join-token");
@@ -172,7 +173,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     wait_members(&cluster, 3, "built-in").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_plaintext_cluster_turns_tls_on_and_off() {
     let mut cluster = Cluster::first_members("node-tls-convert", 3);
     cluster.start_all();
@@ -217,7 +218,7 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
     wait_members(&cluster, 3, "off").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_development_directory_grows_into_a_cluster_with_tls() {
     let (mut cluster, token) = (Cluster::unstarted("node-tls-dev", 2), generate_token());
     start_dev(cluster.node(1)).await.start("before", "W", QUEUE, &(), "first").await.expect("started");

@@ -12,10 +12,11 @@ use bristlecone_cluster_tests::{Cluster, ObjectStore, scrape, until};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, ListArchivedWorkflowExecutionsRequest,
 };
+use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, stderr};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(seaweedfs))]
 async fn s3_holds_archives_and_backups() {
     let store = ObjectStore::s3().await;
     let wrong = Mistake { variable: "AWS_SECRET_ACCESS_KEY", value: "d3Jvbmc=", error: "SignatureDoesNotMatch" };
@@ -26,14 +27,16 @@ async fn s3_holds_archives_and_backups() {
     assert_error(&untrusted.expect("run the CLI"), "name its CA in AWS_CA_BUNDLE");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `s3_holds_archives_and_backups`.
+#[tier(long, needs(azurite))]
 async fn azure_holds_archives_and_backups() {
     let store = ObjectStore::azure().await;
     let wrong = Mistake { variable: "AZURE_STORAGE_ACCOUNT_KEY", value: "d3Jvbmc=", error: "check the credentials" };
     exercise(&store, &store.uri("backups?env=sas"), wrong).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `s3_holds_archives_and_backups`.
+#[tier(long, needs(seaweedfs))]
 async fn gcs_holds_archives_and_backups() {
     let store = ObjectStore::gcs().await;
     let wrong = Mistake { variable: "GOOGLE_SKIP_SIGNATURE", value: "false", error: "found no credentials" };

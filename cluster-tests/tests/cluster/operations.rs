@@ -11,12 +11,13 @@ use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::admin::LeaveNodeRequest;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::leave_node_request::Step;
+use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json, status_with_leaders, wait_cli_success};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn cli_prints_tables_json_and_exit_codes() {
     let mut cluster = Cluster::start("codes", 3).await;
     // The CLI also checks replication lag, so it may report health later than `Cluster::start` returns.
@@ -72,7 +73,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
     assert!(cluster.id_of(3).await > lost);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn leaders_are_transferred_and_drained() {
     let mut cluster = Cluster::start("drain", 3).await;
     let status = status_with_leaders(&cluster).await;
@@ -110,7 +111,7 @@ async fn leaders_are_transferred_and_drained() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn dynamic_configuration_is_reloaded() {
     let mut cluster = Cluster::start("dynamic", 1).await;
     assert!(cluster.node(1).stop().await.success());
@@ -153,7 +154,7 @@ async fn dynamic_configuration_is_reloaded() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn nodes_join_and_leave_by_command() {
     let mut cluster = Cluster::start("join", 3).await;
     let written = start_workflows(&cluster, 20).await;

@@ -28,6 +28,7 @@ use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_proto::temporal::api::{protocol, update};
 use bristlecone_storage::state::keys::{EntityRow, Key, RunRow, slot_of};
+use bristlecone_tier::tier;
 use prost::Message;
 use prost_types::{Any, Timestamp};
 use tonic::Code;
@@ -45,7 +46,7 @@ const TOO_LONG: usize = 17_000;
 /// Bytes that are not a valid protobuf message.
 const GARBAGE: [u8; 3] = [0xFF; 3];
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     let mut cluster = start_with_long_ids("oversized").await;
     let api = patient(&Api::new(&cluster.addresses()));
@@ -98,7 +99,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     assert!(!log.contains("batch exceeds a storage limit"), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
     const WORKFLOWS: [&str; 5] = ["bad-record", "bad-head", "bad-first-event", "bad-listing-and-head", "bad-outbox"];
     let mut cluster = start_with_long_ids("corrupt").await;
@@ -238,7 +239,7 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
     });
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn node_exits_when_history_read_finds_corrupt_file() {
     let mut cluster = Cluster::start("corrupt-read", 1).await;
     let api = patient(&Api::new(&cluster.addresses()));

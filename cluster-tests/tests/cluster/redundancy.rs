@@ -9,6 +9,7 @@ use bristlecone_cluster_tests::node::{Location, free_port};
 use bristlecone_cluster_tests::scrape::{get, metric};
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::workflowservice::v1::ListWorkflowExecutionsRequest;
+use bristlecone_tier::tier;
 use serde_json::Value;
 use tonic::{Code, Status};
 
@@ -17,7 +18,7 @@ use super::{assert_error, stdout, wait_cli_done};
 /// A call's deadline. An error that comes back at all has not waited for it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn under_replication_is_reported_until_the_factor_is_met() {
     let (mut cluster, port) = unstarted_with_metrics("under-replicated");
     cluster.node(1).start().expect("spawn the server");
@@ -48,7 +49,7 @@ async fn under_replication_is_reported_until_the_factor_is_met() {
     wait_for_metrics(port, &[("cluster_failures_tolerated", 0.0), ("cluster_under_replicated_groups", 4.0)]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn a_lost_quorum_is_reported_everywhere() {
     let (mut cluster, port) = unstarted_with_metrics("quorum-lost");
     cluster.start_all();
@@ -109,7 +110,7 @@ async fn a_lost_quorum_is_reported_everywhere() {
     until("readiness", RECOVERY_TIMEOUT, || get(port, "/readyz")).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn a_development_server_is_healthy_alone() {
     let (mut cluster, port) = unstarted_with_metrics("alone");
     let node = cluster.node(1);

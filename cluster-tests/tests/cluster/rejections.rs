@@ -10,11 +10,12 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 use rand::{Rng, SeedableRng};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn rejects_node_of_another_cluster() {
     let mut ours = Cluster::start("ours", 1).await;
     let mut other = Cluster::start("other", 1).await;
@@ -35,7 +36,7 @@ async fn rejects_node_of_another_cluster() {
     ours.wait_healthy().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn rejects_another_cluster_at_a_members_address() {
     let mut ours = Cluster::start("two", 3).await;
     let location = ours.node(3).location.clone();
@@ -66,7 +67,7 @@ async fn rejects_another_cluster_at_a_members_address() {
     api.start("goes-on", "W", "q", &(), "goes-on").await.expect("two of three are enough");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn rejects_foreign_data_directories() {
     let mut cluster = Cluster::start("dirs", 3).await;
 
@@ -110,7 +111,7 @@ async fn rejects_foreign_data_directories() {
     cluster.forget(twin);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn survives_garbage_on_every_port() {
     let mut cluster = Cluster::start("garbage", 3).await;
     let mut random = rand::rngs::StdRng::seed_from_u64(7);
@@ -154,7 +155,7 @@ pub(super) fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-#[test]
+#[tier(ci, idle)]
 fn cli_exits_quietly_on_broken_pipe() {
     // `bristlecone … | head` must exit without an error.
     let mut command = std::process::Command::new(bristlecone_cluster_tests::node::server_binary());

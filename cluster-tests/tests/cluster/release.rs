@@ -7,12 +7,13 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_proto::record;
 use bristlecone_storage::state::keys::{EntityRow, Id, Key, slot_of};
 use bristlecone_storage::state::{BatchBuilder, Read, RocksOptions, RocksStore, StateStore};
+use bristlecone_tier::tier;
 use prost::Message;
 use tonic::Code;
 
 use super::{assert_error, assert_success};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn releases_quarantined_workflow() {
     let mut cluster = Cluster::start("release", 1).await;
     let api = Api::new(&cluster.addresses());

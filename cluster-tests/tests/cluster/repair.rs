@@ -17,6 +17,7 @@ use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, Node, scrape, until};
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
+use bristlecone_tier::tier;
 use serde_json::{Value, json};
 
 use super::corruption::{assert_histories, files, flip, flip_in, write};
@@ -27,7 +28,7 @@ const FLIPPED_BYTE: u64 = 20;
 const DAMAGED: &str = "the state store is damaged";
 const REPAIRED: &str = "the state store was repaired";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow)]
 async fn damage_is_found_and_repaired_under_load() {
     let mut cluster = Cluster::secured("repair", 3);
     for number in cluster.numbers() {
@@ -83,7 +84,9 @@ async fn damage_is_found_and_repaired_under_load() {
     assert_eq!(members.len(), 3, "a node got a new id");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `damage_is_found_and_repaired_under_load` and the simulation scenario
+/// `repair-with-power-cuts`.
+#[tier(long)]
 async fn repair_is_reported_and_survives_a_kill() {
     let mut cluster = Cluster::unstarted("repair-kill", 3);
     let port = free_port();
@@ -141,7 +144,7 @@ async fn repair_is_reported_and_survives_a_kill() {
     cluster.assert_equal_replicas().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn single_node_keeps_its_data_and_stops() {
     let mut cluster = Cluster::start("repair-alone", 1).await;
     let histories = write(&cluster).await;
@@ -157,7 +160,7 @@ async fn single_node_keeps_its_data_and_stops() {
     assert_histories(&cluster, &histories).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn nothing_is_repaired_without_a_majority_or_another_replica() {
     // The nodes create the cluster together, so that no shard has a second replica while it moves.
     let mut cluster = Cluster::first_members("repair-pair", 2);

@@ -15,13 +15,14 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
 use bristlecone_cluster_tests::{Cluster, Node, backup, until};
 use bristlecone_storage::state::{Direction, Limit, Read, RocksOptions, RocksStore, keys};
+use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json, stdout};
 
 /// Enough for every shard to have some.
 const WORKFLOWS: i64 = 40;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn one_node_is_restored_to_three_that_must_agree_on_the_point() {
     let mut source = Cluster::start("restore-small", 1).await;
     let (uri, api) = (backup_uri(&mut source), Api::new(&source.addresses()));
@@ -70,7 +71,7 @@ async fn one_node_is_restored_to_three_that_must_agree_on_the_point() {
     assert_eq!(page.expect("readable").rows, []);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     let mut source = Cluster::unstarted("restore-refused", 1);
     let dir = source.node(1).dir.clone();

@@ -9,6 +9,7 @@ use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 
 use super::pages::Page;
 use super::{
@@ -43,12 +44,14 @@ const WEST: [usize; 2] = [1, 4];
 const OUTAGE: Duration = Duration::from_secs(15);
 const WORKFLOWS: i64 = 20;
 
-#[test]
+#[tier(ci)]
 fn every_section_with_commands_is_tested() {
     assert_eq!(PAGES.titles(), SECTIONS);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the dead-node test in `placement` and the simulation scenario
+/// `backup-between-distant-nodes`.
+#[tier(long, slow)]
 async fn a_cluster_over_three_regions_grows_as_documented() {
     let mut cluster = Cluster::located("scaling", &PLACES);
     cluster.start_all();

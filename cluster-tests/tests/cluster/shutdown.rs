@@ -21,6 +21,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowExecutionUpdateRequest, StartActivityExecutionRequest, UpdateWorkflowExecutionRequest,
 };
 use bristlecone_proto::temporal::api::{enums, update};
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::uri::PathAndQuery;
@@ -161,7 +162,7 @@ impl Backlog {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, in_memory)]
 async fn stops_never_strand_an_activity() {
     let (mut cluster, _) = start_with_probes("strand", 3, &[]).await;
     let mut backlog =
@@ -237,7 +238,7 @@ async fn raw(channel: &Channel) -> Grpc<Channel> {
     grpc
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, in_memory)]
 async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     let (mut cluster, ports) = start_with_probes("finish", 1, &["--shutdown-delay", "10s"]).await;
     let address = cluster.address(1);
@@ -328,7 +329,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     assert_clean_exit(cluster.node(1)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, in_memory)]
 async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     let (mut cluster, ports) = start_with_probes("catch-up", 3, &[]).await;
     let id = cluster.id_of(3).await;
@@ -365,7 +366,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     assert!(cluster.node(3).stop().await.success());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, in_memory)]
 async fn signals_neither_kill_nor_suspend_a_node() {
     const HARMLESS: [Signal; 14] = [
         Signal::HUP,

@@ -13,6 +13,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_clie
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, ListWorkflowExecutionsRequest};
 use bristlecone_storage::state::keys::{self, Key, SLOTS};
 use bristlecone_storage::state::{Direction, Read, RocksOptions, RocksStore};
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use tonic::Code;
 
@@ -21,7 +22,7 @@ use super::{json, status_with_leaders};
 
 const RUNS: usize = 120;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn lists_and_counts_are_complete_during_splits() {
     let cluster = Cluster::start("split-lists", 3).await;
     let apis = Api::per_node(&cluster.addresses());
@@ -50,7 +51,7 @@ async fn lists_and_counts_are_complete_during_splits() {
     assert_eq!(verified["checked"], RUNS);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_concurrency_limit_holds_across_splits() {
     let cluster = Cluster::start("split-limit", 3).await;
     limit(&cluster, 1, &["set", "-t", QUEUE, "--per-key", "4"]).await;
@@ -74,7 +75,7 @@ async fn a_concurrency_limit_holds_across_splits() {
     workers.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_namespace_that_is_deleted_during_splits_leaves_no_runs() {
     let mut cluster = Cluster::start("split-deletion", 1).await;
     let api = Api::new(&cluster.addresses());

@@ -10,6 +10,7 @@ use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::record::Shard;
+use bristlecone_tier::tier;
 
 use super::status_with_leaders;
 
@@ -18,7 +19,7 @@ const QUEUE: &str = "splits";
 const PARENT: u64 = 2;
 const WORKFLOWS: usize = 40;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow, needs(go_sdk))]
 async fn splits_under_load_fail_no_call_and_survive_a_kill() {
     let mut cluster = Cluster::start("splits", 3).await;
     let addresses = cluster.addresses();
@@ -59,7 +60,7 @@ async fn splits_under_load_fail_no_call_and_survive_a_kill() {
     cluster.assert_equal_replicas().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_replica_that_missed_two_splits_catches_up() {
     catch_up(false).await;
     if is_full() {

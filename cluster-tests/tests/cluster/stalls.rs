@@ -27,6 +27,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     CreateScheduleRequest, PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, QueryWorkflowRequest,
     RespondWorkflowTaskCompletedRequest, SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
 };
+use bristlecone_tier::tier;
 use futures::future::join_all;
 use prost_types::Timestamp;
 use tokio::time::Instant;
@@ -41,7 +42,7 @@ const BYSTANDER: &str = "bystander";
 /// The cluster's limit on scheduled starts per second.
 const RATE: f64 = 2.0;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, alone, in_memory, slow)]
 async fn expensive_and_waiting_requests_do_not_stall_others() {
     let mut cluster = Cluster::unstarted("stalls", 3);
     for number in cluster.numbers() {

@@ -9,11 +9,12 @@ use bristlecone_cluster_tests::limits::Limit;
 use bristlecone_cluster_tests::mode::{is_full, skip};
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_tier::tier;
 
 use super::growth::assert_leader_changes;
 use super::terms;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, alone, slow, needs(cgroups))]
 async fn overloaded_nodes_with_a_cpu_quota_keep_their_leaders() {
     // The short form runs an unoptimized server.
     let (percent, seconds) = if is_full() { (10, 100) } else { (20, 25) };

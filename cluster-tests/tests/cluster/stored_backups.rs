@@ -9,6 +9,7 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json, stdout};
 
@@ -19,7 +20,7 @@ struct Backups {
     key_file: Option<PathBuf>,
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn backups_are_listed_verified_and_pruned() {
     let mut cluster = Cluster::unstarted("stored-backups", 1);
     let home = cluster.node(1).dir.clone();

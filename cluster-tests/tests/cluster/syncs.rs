@@ -14,13 +14,14 @@ use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::restore::restore_command;
 use bristlecone_cluster_tests::{Cluster, Node, archival};
+use bristlecone_tier::tier;
 
 use crate::assert_success;
 use crate::repair::{flip_manifest, wait_repaired};
 
 const CALLS: &str = "trace=/^(openat|p?writev?(64)?|f(data)?sync|(rename|unlink|mkdir)(at2?)?)$";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(strace))]
 async fn nodes_and_commands_sync_what_they_write() {
     let mut cluster = Cluster::unstarted("syncs", 3);
     let trace = Trace::new(cluster.node(1).dir.with_file_name(""));

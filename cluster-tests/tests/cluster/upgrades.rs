@@ -13,6 +13,7 @@ use bristlecone_cluster_tests::{Cluster, Node, until};
 use bristlecone_proto::{FEATURE_LEVEL_MAX as NEW, FEATURE_LEVEL_MIN as OLD};
 use bristlecone_storage::state::keys::META_SLOT;
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
+use bristlecone_tier::tier;
 use serde_json::Value;
 
 use super::{assert_success, json, stdout, wait_cli_done, wait_cli_error, wait_cli_success};
@@ -21,7 +22,7 @@ const FINALIZE: &[&str] = &["upgrade", "finalize"];
 /// Enough workflows to reach every shard.
 const WORKFLOWS: usize = 30;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     let mut cluster = Cluster::unstarted("upgrade", 3);
     let port = free_port();
@@ -93,7 +94,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     assert_eq!(usize::try_from(count), Ok(3 * WORKFLOWS));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_new_cluster_has_the_highest_level_and_stops_on_unknown_metadata() {
     let mut cluster = Cluster::start("levels", 1).await;
     wait_status(&cluster, "finalized", NEW).await;

@@ -6,10 +6,11 @@ use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_storage::state::keys::{Attribute, Key};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
+use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn index_is_verified_and_rebuilt() {
     const RUNS: i64 = 30;
     let mut cluster = Cluster::start("listings", 1).await;

@@ -11,11 +11,12 @@ use bristlecone_proto::temporal::api::taskqueue::v1::{StickyExecutionAttributes,
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, RespondWorkflowTaskCompletedRequest,
 };
+use bristlecone_tier::tier;
 
 use super::isolation::{call, hour, patient, poll_workflow, start};
 use super::status_with_leaders;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(python_sdk))]
 async fn local_activities_run_once_across_transfers_and_graceful_stops() {
     let mut cluster = Cluster::start("local-activities", 3).await;
     let mut program = workers(&cluster);
@@ -34,7 +35,7 @@ async fn local_activities_run_once_across_transfers_and_graceful_stops() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(python_sdk))]
 async fn with_durable_starts_local_activities_run_once_across_a_crash() {
     let mut cluster = Cluster::unstarted("durable-starts", 3);
     for number in cluster.numbers() {
@@ -51,7 +52,7 @@ async fn with_durable_starts_local_activities_run_once_across_a_crash() {
     assert_eq!(program.ask("release").await, "[]");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_sticky_queue_that_was_never_polled_keeps_a_task_only_just_after_a_completion() {
     let cluster = Cluster::start("unpolled-sticky", 1).await;
     let api = patient(&Api::new(&cluster.addresses()));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::preload::ClockSkew;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_tier::tier;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -39,7 +40,8 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
     pending.join_all().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the simulated clocks and disks and the scenario `clock-jump`.
+#[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn clock_skew() {
     let (mut harness, skews) = Harness::preloaded("clocks", ClockSkew::install).await;
     let rounds = rounds(1);

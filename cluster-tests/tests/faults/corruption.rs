@@ -9,6 +9,7 @@ use std::time::Duration;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::preload::TornWrite;
 use bristlecone_cluster_tests::until;
+use bristlecone_tier::tier;
 use rand::RngExt;
 
 use super::{Harness, rounds};
@@ -34,7 +35,8 @@ fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
     files.into_iter().filter_map(written).next_back().expect("a log has data")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `damage_is_found_and_repaired_under_load` and `power_failure_on_all_nodes`.
+#[tier(long, needs(go_sdk, python_sdk))]
 async fn torn_write_at_end_of_log() {
     let rounds = rounds(3);
     let (mut harness, faults) = Harness::preloaded("torn", TornWrite::install).await;
@@ -56,7 +58,8 @@ async fn torn_write_at_end_of_log() {
     harness.finish("a torn write at the end of the log", rounds).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `corrupt_log_is_detected` and `damage_is_found_and_repaired_under_load`.
+#[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn bit_flip_in_log_or_table() {
     let rounds = rounds(2);
     let mut harness = Harness::start("flips").await;

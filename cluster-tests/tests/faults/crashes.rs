@@ -6,6 +6,7 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_tier::tier;
 
 use super::{FAILOVER_TARGET, Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
 
@@ -22,7 +23,7 @@ const PAUSES: [Duration; 5] = [
     Duration::from_secs(60),
 ];
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(go_sdk, python_sdk))]
 async fn each_node_is_killed_in_turn() {
     let kills = rounds(3);
     let mut harness = Harness::start("kills").await;
@@ -44,7 +45,8 @@ async fn each_node_is_killed_in_turn() {
     harness.finish("kill -9 of a leader", kills).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `power::power_failure_on_all_nodes`.
+#[tier(long, needs(go_sdk, python_sdk))]
 async fn all_nodes_are_killed() {
     let rounds = rounds(2);
     let mut harness = Harness::start("blackout").await;
@@ -63,7 +65,7 @@ async fn all_nodes_are_killed() {
     harness.finish("kill -9 of all nodes, with 10,000 open workflows", rounds).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(go_sdk, python_sdk))]
 async fn a_leader_hangs() {
     let rounds = rounds(1);
     let mut harness = Harness::start("hang").await;

@@ -11,6 +11,7 @@ use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{RegisterNamespaceRequest, StartWorkflowExecutionRequest};
+use bristlecone_tier::tier;
 use rand::distr::{Alphanumeric, SampleString};
 use tokio::time::Instant;
 use tonic::Code;
@@ -21,7 +22,9 @@ use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
 const RECOVERY_TARGET: Duration = Duration::from_secs(10);
 
 /// Rounds alternate between filling one disk and all three.
-#[tokio::test(flavor = "multi_thread")]
+///
+/// In the `ci` tier, this is covered by `one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal`.
+#[tier(long, slow, needs(go_sdk, python_sdk, root))]
 async fn disks_fill_up() {
     let mut harness = Harness::on_machines("full").await;
     Api::new(&harness.cluster.addresses())
@@ -72,7 +75,7 @@ async fn disks_fill_up() {
     harness.finish("full disks", rounds).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow, needs(root))]
 async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     let mut cluster = Cluster::unstarted("tenant-fills-disks", 3);
     for number in cluster.numbers() {
@@ -164,7 +167,7 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     cluster.assert_no_node_exited();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(root))]
 async fn a_node_starts_on_a_disk_that_cannot_take_the_rows_of_its_log() {
     let mut cluster = Cluster::unstarted("replay-on-full-disk", 1);
     cluster.node(1).mount_disk(1 << 30).unwrap_or_else(|error| skip(error));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::preload::SyncFault;
 use bristlecone_cluster_tests::until;
+use bristlecone_tier::tier;
 use tokio::time::Instant;
 
 use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
@@ -13,7 +14,7 @@ const FILES: [&str; 4] = [".seg", ".seg", ".seg", ".sst"];
 /// The state store is flushed once a minute.
 const SYNCED_WITHIN: Duration = Duration::from_secs(180);
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(go_sdk, python_sdk))]
 async fn a_sync_fails_once() {
     let rounds = rounds(2);
     let (mut harness, faults) = Harness::preloaded("sync", SyncFault::install).await;

@@ -19,8 +19,8 @@ mod regions;
 mod requests;
 mod restarts;
 mod sequence;
-mod slow;
 mod snapshots;
+mod throttling;
 
 use std::collections::BTreeMap;
 use std::fmt;

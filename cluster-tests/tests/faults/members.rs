@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 use tokio::time::Instant;
 
 use super::{Harness, SETTLE_TIMEOUT, rounds};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(go_sdk, python_sdk))]
 async fn a_node_is_replaced_with_an_empty_disk() {
     let rounds = rounds(1);
     let mut harness = Harness::start("replaced").await;
@@ -32,7 +33,9 @@ async fn a_node_is_replaced_with_an_empty_disk() {
     harness.finish("an empty disk", rounds).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `operations::leaders_are_transferred_and_drained` and
+/// `rolling_restarts_behind_haproxy`.
+#[tier(long, alone, needs(go_sdk, python_sdk))]
 async fn drain_and_stop_fail_no_request() {
     let rounds = rounds(1);
     let mut harness = Harness::start("drained").await;

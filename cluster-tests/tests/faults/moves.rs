@@ -6,12 +6,16 @@ use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of
 use bristlecone_cluster_tests::until;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::record::member::State;
+use bristlecone_tier::tier;
 use tokio::time::Instant;
 
 use super::{BASELINE, Harness, SETTLE_TIMEOUT, percentile, rounds};
 
 /// In each round, two nodes join. Then one of them and one of the older nodes leave, so the round also replaces a node.
-#[tokio::test(flavor = "multi_thread")]
+///
+/// In the `ci` tier, this is covered by `moves::leaders_crash_while_shards_move`, the growth test in `placement` and
+/// the simulation scenario `replace-all-nodes`.
+#[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn two_nodes_join_and_two_leave() {
     let rounds = rounds(1);
     let mut harness = Harness::start("five").await;
@@ -36,7 +40,7 @@ async fn two_nodes_join_and_two_leave() {
 }
 
 /// Each round has two crashes: one while a node joins, and one while it leaves.
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow, needs(go_sdk, python_sdk))]
 async fn leaders_crash_while_shards_move() {
     let rounds = rounds(1);
     let mut harness = Harness::start("moves").await;

@@ -8,6 +8,7 @@ use bristlecone_cluster_tests::cluster::shard_of;
 use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{until, within};
+use bristlecone_tier::tier;
 use rand::RngExt;
 use tokio::time::Instant;
 use tonic::Code;
@@ -32,7 +33,7 @@ const DELAY_MS_MAX: u32 = 20;
 /// The duration of one round of packet loss.
 const LOSSY_DURATION: Duration = Duration::from_secs(12);
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(go_sdk, python_sdk, root))]
 async fn leader_is_partitioned() {
     let mut harness = Harness::on_machines("cut").await;
     let rounds = rounds(1);
@@ -89,7 +90,8 @@ async fn leader_is_partitioned() {
     harness.finish("a leader is partitioned", rounds).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `leader_is_partitioned` and simulated one-way links.
+#[tier(long, alone, needs(go_sdk, python_sdk, root))]
 async fn leader_cannot_send() {
     let mut harness = Harness::on_machines("mute").await;
     let mut changes = 0;
@@ -132,7 +134,8 @@ fn format_open_loop(before: f64, during: f64) -> String {
     )
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `leader_is_partitioned` and simulated one-way links.
+#[tier(long, alone, slow, needs(go_sdk, python_sdk, root))]
 async fn flapping_partition() {
     let mut harness = Harness::on_machines("flaps").await;
     let rounds = rounds(3);
@@ -176,7 +179,8 @@ async fn flapping_partition() {
     harness.finish("a flapping partition", rounds).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `network::leader_is_partitioned` and the simulated network.
+#[tier(long, alone, slow, needs(go_sdk, python3, python_sdk, root, tun))]
 async fn packet_loss_duplication_and_delay() {
     let mut harness = Harness::on_machines("rough").await;
     let rounds = rounds(1);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_tier::tier;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -133,7 +134,8 @@ async fn open_loop(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Dura
     (unsent, done)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `starvation` in the cluster tests.
+#[tier(long, alone, slow, needs(go_sdk, python_sdk))]
 async fn tenfold_overload() {
     let rounds = rounds(1);
     let mut cluster = three_nodes("overload");

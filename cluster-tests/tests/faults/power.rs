@@ -1,13 +1,14 @@
 //! A power failure on one or all nodes loses only unsynced writes.
 
 use bristlecone_cluster_tests::flood::Flood;
+use bristlecone_tier::tier;
 
 use super::{Harness, SETTLE_TIMEOUT, rounds};
 
 /// The minimum number of signals acknowledged between two power failures.
 const FLOOD: usize = 20_000;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(go_sdk, python3, python_sdk, root))]
 async fn power_failure_on_all_nodes() {
     let mut harness = Harness::on_machines("power").await;
     let rounds = rounds(1);
@@ -28,7 +29,7 @@ async fn power_failure_on_all_nodes() {
 
 /// A leader that loses power may lose entries that it has already replicated. If it resumed leading in the same term,
 /// it would write different entries with the same log ids.
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(go_sdk, python3, python_sdk, root))]
 async fn leader_loses_power_and_restarts_immediately() {
     let mut harness = Harness::on_machines("blink").await;
     let rounds = rounds(2);

@@ -10,6 +10,7 @@ use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, ObjectStore};
 use bristlecone_proto::admin::BackupStatusRequest;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_tier::tier;
 use tokio::time::Instant;
 
 use super::{FAILOVER_TARGET, Harness, PROGRESS, SETTLE_TIMEOUT};
@@ -22,7 +23,10 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 const LOST: usize = 3;
 
 /// Without a fault there is no election, and no restore point fails. Then a region is lost for good.
-#[tokio::test(flavor = "multi_thread")]
+///
+/// In the `ci` tier, this is covered by the dead-node test in `placement` and the simulation scenario
+/// `backup-between-distant-nodes`.
+#[tier(long, alone, slow, needs(go_sdk, python3, python_sdk, root, tun))]
 async fn distant_regions_are_stable_and_one_can_be_lost() {
     let mut cluster = Cluster::on_machines("regions", 3).unwrap_or_else(|error| skip(error));
     for number in cluster.numbers() {

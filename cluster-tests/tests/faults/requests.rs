@@ -6,6 +6,7 @@ use bristlecone_cluster_tests::flood::Flood;
 use bristlecone_cluster_tests::relay::Relay;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 
 use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds, three_nodes};
 
@@ -25,7 +26,8 @@ async fn relays(cluster: &Cluster, repeat: bool) -> Vec<Relay> {
     relays
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `network::leader_is_partitioned` and the simulated network.
+#[tier(long, needs(go_sdk, python_sdk))]
 async fn duplicated_and_reordered_requests() {
     let rounds = rounds(1);
     let cluster = three_nodes("twice");
@@ -43,7 +45,7 @@ async fn duplicated_and_reordered_requests() {
     harness.finish("duplicated and reordered requests", rounds).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(go_sdk, python_sdk))]
 async fn a_worker_hangs_beyond_its_timeouts() {
     let rounds = rounds(1);
     let cluster = three_nodes("late");

@@ -6,6 +6,7 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::until;
+use bristlecone_tier::tier;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -41,7 +42,8 @@ async fn start_due(api: &Api, round: usize, due: Instant) {
     starters.join_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `power::power_failure_on_all_nodes`.
+#[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn a_restart_with_many_open_workflows() {
     let rounds = rounds(1);
     let mut harness = Harness::start("restart").await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bristlecone_cluster_tests::limits::Limit;
 use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_tier::tier;
 use rand::RngExt;
 
 use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
@@ -40,7 +41,8 @@ const FAULTS: [Fault; 10] = [
     Fault::Replace,
 ];
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the soak test `applications_see_nothing_of_operations_and_faults`.
+#[tier(long, slow, needs(cgroups, go_sdk, python3, python_sdk, root))]
 async fn random_fault_sequence() {
     let mut harness = Harness::on_machines("sequence").await;
     let rounds = rounds(4);
@@ -94,7 +96,7 @@ async fn random_fault_sequence() {
                     .apply_to(harness.cluster.node(victim).pid().expect("the process is running"))
                     .expect("the process is running");
                 sleep_for(length).await;
-                // Restart the node, or it may decline leadership for a minute or more. `slow.rs` tests that cooldown.
+                // Restart the node, or it may decline leadership for a minute or more. `throttling.rs` tests that.
                 harness.cluster.node(victim).kill();
                 harness.cluster.node(victim).start().expect("spawn the server");
             }

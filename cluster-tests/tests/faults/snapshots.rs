@@ -7,6 +7,7 @@ use std::time::Duration;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_tier::tier;
 use rand::RngExt;
 
 use super::corruption::flip_a_bit;
@@ -74,7 +75,8 @@ async fn end_snapshots(harness: &mut Harness, victim: usize) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the simulation scenario `snapshot-across-partition`.
+#[tier(long, slow, needs(go_sdk, python_sdk, root, tc))]
 async fn snapshot_transfer_is_interrupted_twice() {
     let mut harness = start_with_large_state("snapshot").await;
     let rounds = rounds(1);
@@ -112,7 +114,9 @@ async fn snapshot_transfer_is_interrupted_twice() {
 }
 
 /// The bit flips on the receiver's disk, after the transfer's checksums have been verified.
-#[tokio::test(flavor = "multi_thread")]
+///
+/// In the `ci` tier, this is covered by `damage_is_found_and_repaired_under_load` and `power_failure_on_all_nodes`.
+#[tier(long, slow, needs(go_sdk, python_sdk, root, tc))]
 async fn bit_flip_in_snapshot() {
     let mut harness = start_with_large_state("snapshot-flips").await;
     let rounds = rounds(1);

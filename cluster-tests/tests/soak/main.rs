@@ -24,6 +24,7 @@ use bristlecone_proto::record::member::State;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, ListArchivedWorkflowExecutionsRequest,
 };
+use bristlecone_tier::tier;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -51,7 +52,7 @@ struct Soak {
     peak_mib: u64,
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow, needs(go_sdk, haproxy, python_sdk, seaweedfs))]
 async fn applications_see_nothing_of_operations_and_faults() {
     let duration = Duration::from_secs(60 * setting("BRISTLECONE_SOAK_MINUTES", 0));
     let mut soak = Soak::start(duration, NODES_MAX, false).await;

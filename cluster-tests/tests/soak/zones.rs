@@ -8,6 +8,7 @@ use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, split_thr
 use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_proto::record::Shard;
+use bristlecone_tier::tier;
 
 use super::watchers::Watchers;
 use super::{NODES_MIN, Soak};
@@ -17,7 +18,8 @@ const ZONES: usize = 3;
 /// About as long as a split takes.
 const SPLIT_MS: u64 = 60;
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the soak test `applications_see_nothing_of_operations_and_faults`.
+#[tier(long, alone, slow, no_rotation, needs(go_sdk, haproxy, python_sdk, seaweedfs))]
 async fn applications_see_nothing_of_growth_and_a_lost_zone() {
     let mut soak = Soak::start(Duration::ZERO, NODES, true).await;
     let transfers = soak.applications.pause().await;

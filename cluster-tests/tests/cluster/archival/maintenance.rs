@@ -12,11 +12,12 @@ use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 use futures::future::join_all;
 
 use super::{DAY, Directory, archived_history, archived_run_ids, count_histories, is_failing, stderr, stdout};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn the_runs_of_a_lost_archive_are_kept_and_archived_again() {
     let (cluster, api, root) = start("archive-lost").await;
     let (store, runs) =
@@ -32,7 +33,7 @@ async fn the_runs_of_a_lost_archive_are_kept_and_archived_again() {
     assert_only_archived(&api, &store, &runs).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_relocated_archive_is_read_and_gets_the_runs_that_its_copy_lacks() {
     let (cluster, api, root) = start("archive-relocated").await;
     let [east, west] = ["east", "west"].map(|site| Directory::new(format!("{root}/{site}")));
@@ -57,7 +58,7 @@ async fn a_relocated_archive_is_read_and_gets_the_runs_that_its_copy_lacks() {
     assert!(!east.path.exists());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_deleted_run_is_not_listed_and_not_archived_again() {
     let (cluster, api, root) = start("archive-deleted").await;
     let store = Directory::new(format!("{root}/east/team"));
@@ -81,7 +82,7 @@ async fn a_deleted_run_is_not_listed_and_not_archived_again() {
     assert_only_archived(&api, &store, &kept).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_restored_cluster_does_not_upload_a_deleted_run_again() {
     let (mut cluster, api, root) = start("archive-restored").await;
     let store = Directory::new(format!("{root}/east/team"));

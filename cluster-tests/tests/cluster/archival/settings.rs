@@ -8,11 +8,12 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState::{self, Disabled, Enabled};
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, RegisterNamespaceRequest};
+use bristlecone_tier::tier;
 
 use super::{DAY, Directory, call, wait_for_warning, wait_temporal_done, wait_temporal_error, wait_temporal_success};
 use crate::assert_error;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(temporal_cli))]
 async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     let mut cluster = Cluster::unstarted("archival-settings", 1);
     let root = Directory::new(archival::shared_directory(&mut cluster));
@@ -73,7 +74,7 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     assert_eq!(settings(&api, "by-api").await, [(Enabled, default), (Disabled, String::new())]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_development_server_allows_any_directory() {
     let mut cluster = Cluster::unstarted("archival-dev", 1);
     let (uri, command) = (archival::shared_directory(&mut cluster), cluster.node(1).dev_command());

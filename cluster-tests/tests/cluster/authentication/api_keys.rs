@@ -8,6 +8,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceReques
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, RegisterNamespaceRequest};
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use prost::Message;
 use serde_json::Value;
@@ -17,7 +18,7 @@ use tonic::{Code, Request, Status};
 use super::{Client, WAIT, random_key, write};
 use crate::{assert_error, json, stderr, stdout};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn keys_work_on_every_node_until_they_are_revoked_or_expire() {
     let (mut cluster, admin) = start().await;
     let clients: Vec<Client> = cluster.addresses().iter().map(|address| Client::new(address)).collect();

@@ -3,6 +3,7 @@
 use std::process::Output;
 
 use bristlecone_cluster_tests::until;
+use bristlecone_tier::tier;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair, SanType};
 use serde_json::json;
 
@@ -28,7 +29,7 @@ uri = 'spiffe://example/admin'
 permissions = ['temporal-system:admin']
 ";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn certificates_get_the_roles_of_exact_matches_unless_there_is_a_token() {
     let mut server = Server::new("certificates");
     let mut params = named(&[(DnType::CommonName, "CA")], Vec::new());

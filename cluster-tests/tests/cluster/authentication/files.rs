@@ -4,13 +4,14 @@ use std::path::Path;
 
 use bristlecone_cluster_tests::jwt::TokenIssuer;
 use bristlecone_cluster_tests::node::StartMode;
+use bristlecone_tier::tier;
 use tonic::Code;
 
 use super::{Client, Server, WAIT, random_key, write};
 use crate::configuration::validate;
 use crate::{assert_error, assert_success, stdout};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn files_are_reloaded_and_a_failed_reload_keeps_the_last_good_state() {
     let mut server = Server::new("auth-reload");
     let issuer = TokenIssuer::new(Path::new(&server.path("auth")));
@@ -41,7 +42,7 @@ async fn files_are_reloaded_and_a_failed_reload_keeps_the_last_good_state() {
     assert!([&old, &new, &token, "too-short"].iter().all(|secret| !log.contains(secret)), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn invalid_files_are_reported_and_valid_ones_apply_before_the_node_joins() {
     let mut server = Server::new("auth-files");
     let (keys, node_config, key) = (server.path("admin.key"), server.path("node.toml"), random_key());

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use bristlecone_cluster_tests::jwt::{AUDIENCE, SigningKey, claims, key_set};
+use bristlecone_tier::tier;
 use futures::future::join_all;
 use jsonwebtoken::Algorithm;
 use tonic::Code;
@@ -12,7 +13,7 @@ use super::{Client, Server, write};
 
 const UNAVAILABLE: &str = "cannot be fetched now";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn keys_follow_the_provider_and_survive_its_outages() {
     let mut server = Server::new("jwks");
     let (secure, plain, public) =

@@ -6,6 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bristlecone_cluster_tests::jwt::{AUDIENCE, ISSUER, SigningKey, TokenIssuer, claims, key_set};
 use bristlecone_cluster_tests::until;
+use bristlecone_tier::tier;
 use futures::future::join_all;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, get_current_timestamp};
 use serde_json::{Value, json};
@@ -17,7 +18,7 @@ use super::{Client, Server, WAIT, write};
 const OTHER_ISSUER: &str = "other";
 const SIGNATURE_CHECKS: &str = "auth_jwt_signature_checks";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, idle)]
 async fn only_valid_tokens_are_accepted_and_each_denial_has_a_reason() {
     let mut server = Server::new("jwt");
     let issuer = TokenIssuer::new(Path::new(&server.path("auth")));

@@ -14,6 +14,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteWorkflowExecutionRequest, GetSystemInfoRequest, PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse,
     RespondWorkflowTaskFailedRequest, TerminateWorkflowExecutionRequest, UpdateNamespaceRequest,
 };
+use bristlecone_tier::tier;
 use futures::{StreamExt, stream};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -52,7 +53,7 @@ async fn recorded(path: &Path, expected: Value) -> Value {
     .await
 }
 
-#[tokio::test]
+#[tier(ci, current_thread)]
 async fn administrative_and_denied_calls_are_recorded_without_secrets() {
     let (mut secured, path, port) = start_audited("audit", &["--log-level", "trace"]).await;
     let (root, writer) = (secured.root(), secured.client(1, "line\nbreak", &["shop:write"]));
@@ -136,7 +137,7 @@ async fn rotation(secured: &mut Secured, path: &Path) {
     recorded(path, json!({"ids": {"node_id": "80"}, "outcome": "started"})).await;
 }
 
-#[tokio::test]
+#[tier(ci, current_thread)]
 async fn a_flood_of_anonymous_calls_uses_no_rate_limit_and_displaces_no_record() {
     const FLOOD: usize = 1_500;
     let (secured, path, port) = start_audited("audit-flood", &["--set", "frontend.rps=5"]).await;
@@ -163,7 +164,7 @@ async fn a_flood_of_anonymous_calls_uses_no_rate_limit_and_displaces_no_record()
     assert!(!scrape::get(port, "/metrics").await.expect("served").contains("label-"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn no_successful_change_is_missing_during_a_tenants_flood_or_after_a_crash() {
     let (mut secured, path, _) = start_audited("audit-complete", &[]).await;
     let (shop, bank) = (&secured.client(1, "shop", &["shop:admin"]), secured.client(1, "bank", &["bank:admin"]));
@@ -198,7 +199,7 @@ async fn no_successful_change_is_missing_during_a_tenants_flood_or_after_a_crash
     assert_eq!(begun.last().expect("a record")["method"], "DeleteNamespace");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_join_is_recorded_and_a_call_without_a_record_fails() {
     let mut cluster = Cluster::unstarted("audit-join", 2);
     let path = cluster.node(1).dir.with_file_name("audit.log");
@@ -216,7 +217,7 @@ async fn a_join_is_recorded_and_a_call_without_a_record_fails() {
     assert_eq!(client.code(&describe(SHOP)).await, Code::NotFound);
 }
 
-#[tokio::test]
+#[tier(ci, current_thread)]
 async fn the_audit_log_also_works_without_authorization() {
     let mut cluster = Cluster::unstarted("audit-only", 1);
     let node = cluster.node(1);

@@ -4,6 +4,7 @@ use bristlecone_cluster_tests::node::{StartMode, free_port};
 use bristlecone_cluster_tests::scrape;
 use bristlecone_proto::admin::JoinNodeRequest;
 use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
+use bristlecone_tier::tier;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -101,7 +102,7 @@ impl Rpc {
     }
 }
 
-#[tokio::test]
+#[tier(ci, current_thread)]
 async fn every_rpc_admits_exactly_the_expected_roles() {
     let port = free_port();
     let mut secured = Secured::unstarted("role-matrix", 1, &["--metrics-port", &port.to_string()]);
@@ -199,7 +200,7 @@ async fn anonymous_requests_are_not_read(anonymous: &Client) {
     assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
 }
 
-#[tokio::test]
+#[tier(ci, current_thread)]
 async fn only_a_cluster_admin_can_give_a_new_node_its_seed() {
     let mut secured = Secured::unstarted("join-permission", 1, &["--log-level", "warn"]);
     secured.cluster.node(1).set_start_mode(StartMode::Unjoined);

@@ -10,6 +10,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceReque
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::workflowservice::v1::execute_multi_operation_request::{Operation, operation};
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_tier::tier;
 
 use super::*;
 
@@ -21,7 +22,7 @@ struct Tenants {
     bank: Client,
 }
 
-#[tokio::test]
+#[tier(ci, current_thread)]
 async fn no_request_reaches_a_foreign_namespace() {
     let mut secured =
         Secured::unstarted("foreign-namespace", 3, &["--set", "system.enableCrossNamespaceCommands=true"]);

@@ -4,6 +4,7 @@ use bristlecone_proto::temporal::api::nexus::v1::Response;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollNexusTaskQueueRequest, PollNexusTaskQueueResponse, RespondNexusTaskCompletedRequest,
 };
+use bristlecone_tier::tier;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -11,7 +12,7 @@ use super::*;
 
 const SECRETS: &str = "cookie: session=1\r\nproxy-authorization: Basic YTpi\r\n";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
     let mut secured = Secured::unstarted("authorization-nexus", 1, &[]);
     secured.start().await;

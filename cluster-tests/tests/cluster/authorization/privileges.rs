@@ -15,6 +15,7 @@ use bristlecone_proto::temporal::api::nexus::v1::start_operation_response::Async
 use bristlecone_proto::temporal::api::operatorservice::v1::CreateNexusEndpointRequest;
 use bristlecone_proto::temporal::api::taskqueue::v1::ConcurrencyLimit;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_tier::tier;
 
 use super::namespaces::{complete, events, history, workflow_task};
 use super::*;
@@ -28,7 +29,7 @@ async fn started(name: &str, count: usize, flags: &[&str]) -> Secured {
     secured
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
     let secured = started("revoked-in-flight", 1, &[]).await;
     let key = assert_success(&secured.cli("auth key create old --cluster --role admin")).trim().to_owned();
@@ -86,7 +87,7 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
     assert!(!events(&secured.root(), SHOP, "victim").await.contains(&EventType::WorkflowExecutionTerminated));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn an_issuer_grants_no_more_than_its_cap() {
     let mut secured = Secured::unstarted("issuer-cap", 1, &[]);
     let limits = "max-permissions = ['*:read', 'shop:write']\nmax-token-lifetime = '2h'\n";
@@ -105,7 +106,7 @@ async fn an_issuer_grants_no_more_than_its_cap() {
     assert!(lasting.denied(&WhoAmIRequest {}).await.contains("max-token-lifetime"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_running_activity_outlives_a_rotation_of_the_token_key() {
     let mut secured = started("token-key", 3, &[]).await;
     let workers = [1, 2, 3].map(|node| secured.client(node, "worker", &["shop:tasks"]));
@@ -144,7 +145,7 @@ async fn a_running_activity_outlives_a_rotation_of_the_token_key() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes() {
     let secured = started("endpoint-callers", 1, &[]).await;
     let root = &secured.root();
@@ -203,7 +204,7 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_protected_namespace_cannot_be_deleted_by_an_update() {
     let secured = started("protected", 1, &["--set", r#"worker.protectedNamespaces=["shop"]"#]).await;
     let deleted = UpdateNamespaceInfo { state: NamespaceState::Deleted.into(), ..Default::default() };
@@ -211,7 +212,7 @@ async fn a_protected_namespace_cannot_be_deleted_by_an_update() {
     assert_eq!(secured.client(1, "owner", &["shop:admin"]).code(&update).await, Code::FailedPrecondition);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_writer_changes_its_own_concurrency_limit_but_not_an_admins() {
     let secured = started("limit", 1, &[]).await;
     let [writer, admin] = ["shop:write", "shop:admin"].map(|role| secured.client(1, "caller", &[role]));

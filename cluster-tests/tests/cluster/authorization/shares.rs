@@ -8,6 +8,7 @@ use bristlecone_proto::temporal::api::command::v1::*;
 use bristlecone_proto::temporal::api::enums::v1::CommandType;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_tier::tier;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -18,7 +19,7 @@ use crate::json;
 const OPEN_MAX: usize = 10;
 const BYTES_MAX: usize = 2 << 20;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
     let (mut secured, port) = (Secured::unstarted("quotas", 3, &[]), free_port());
     let settings = secured.cluster.node(1).dir.join("dynamic.yaml");
@@ -88,7 +89,7 @@ async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
     let mut secured = Secured::unstarted("connection-share", 1, &[]);
     secured.cluster.node(1).open_files = Some(1_024);

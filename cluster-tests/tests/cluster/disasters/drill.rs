@@ -12,6 +12,7 @@ use bristlecone_cluster_tests::program::Program;
 use bristlecone_cluster_tests::{Cluster, Node, until};
 use bristlecone_proto::admin::BackupStatusRequest;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_tier::tier;
 use prost_types::Timestamp;
 
 use super::{Operator, Step, scratch, section};
@@ -21,7 +22,7 @@ const GENERATE_KEY: &str = "bristlecone backup generate-key $BRISTLECONE_BACKUP_
 const SCHEDULE: &str = "bristlecone backup schedule --to $BACKUPS --continuous --keep 7d";
 const ACCOUNTS_PER_SHARD: usize = 2;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, slow, needs(python_sdk, seaweedfs))]
 async fn money_is_conserved_across_the_loss_of_all_disks() {
     let mut cluster = Cluster::unstarted("drill", 3);
     let (mut operator, key) = (Operator::new(&mut cluster), scratch(&mut cluster, "backup.key"));

@@ -11,6 +11,7 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::record::member::State;
+use bristlecone_tier::tier;
 use futures::future::try_join_all;
 
 use super::{Operator, scratch, section};
@@ -19,7 +20,8 @@ use crate::{assert_error, assert_success, json};
 const WORKFLOWS: usize = 60;
 const RECOVER: &str = "bristlecone cluster recover";
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `partial_loss` and the simulation scenario `recovery-from-one-disk`.
+#[tier(long)]
 async fn one_surviving_disk_becomes_a_new_cluster() {
     let mut cluster = Cluster::start("lost-quorum", 3).await;
     let (mut operator, api) = (Operator::new(&mut cluster), Api::new(&[cluster.address(1)]));

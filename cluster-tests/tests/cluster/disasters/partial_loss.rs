@@ -8,12 +8,13 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
 use bristlecone_cluster_tests::object_store::ObjectStore;
+use bristlecone_tier::tier;
 use futures::future::try_join_all;
 
 use super::{Operator, scratch, section};
 use crate::{assert_success, json, status_with_leaders};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn surviving_shards_keep_the_writes_that_no_backup_has() {
     let (mut cluster, store) = (Cluster::first_members("partial-loss", 5), ObjectStore::directory());
     let backups = Backups::in_store(&store).encrypted(scratch(&mut cluster, "key"));
@@ -54,7 +55,7 @@ async fn surviving_shards_keep_the_writes_that_no_backup_has() {
     assert!(expected.is_subset(&found), "lost: {:?}", &expected - &found);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn the_only_node_names_a_remedy_for_its_corrupt_log_that_works() {
     let (mut cluster, store) = (Cluster::start("only-node", 1).await, ObjectStore::directory());
     let backups = Backups::in_store(&store);

@@ -11,11 +11,13 @@ use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, within};
+use bristlecone_tier::tier;
 
 use super::{Operator, section};
 use crate::{wait_cli_error, wait_cli_success};
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the simulation scenario `holds-and-move-under-load`.
+#[tier(long, needs(python_sdk))]
 async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
     let (mut old, store) = (Cluster::start("move-from", 3).await, ObjectStore::directory());
     let mut new = Cluster::first_members("move-to", 3);
@@ -53,7 +55,7 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
     old.assert_no_node_exited();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_point_from_before_the_source_was_read_only_is_not_resumed() {
     let (old, store) = (Cluster::start("stale-from", 1).await, ObjectStore::directory());
     let backups = Backups::in_store(&store);

@@ -13,6 +13,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::nexus::v1::{EndpointSpec, EndpointTarget, endpoint_target, request};
 use bristlecone_proto::temporal::api::operatorservice::v1::CreateNexusEndpointRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_tier::tier;
 use bytes::Bytes;
 
 use super::{blob, call, command, continue_as_new, launch, reset, signal_names};
@@ -24,7 +25,8 @@ use crate::isolation::{complete, operator, poll_activity, poll_workflow, queue, 
 const BYTES: usize = (16 << 20) - 100;
 const LIMIT: &str = "--set=limit.blobSize.error=16777216,limit.historySize.error=1000000000";
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `a_long_run_is_reset_archived_and_deleted_beside_other_workflows`.
+#[tier(long, slow)]
 async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive() {
     let mut cluster = Cluster::unstarted("large-payloads", if is_full() { 3 } else { 2 });
     let uri = archival::shared_directory(&mut cluster);
@@ -121,7 +123,7 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     assert!(cluster.running_nodes().all(|node| node.peak_memory() < Some(1 << 30)));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_payload_limit_that_cannot_take_effect_is_rejected() {
     let mut cluster = Cluster::unstarted("payload-limits", 1);
     let node = cluster.node(1);

@@ -6,6 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueRequest, PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse,
     RespondWorkflowTaskCompletedRequest,
 };
+use bristlecone_tier::tier;
 
 use super::attacks::schedule_activity;
 use super::hostile::{HOSTILE, Hostile, TIMEOUT, for_each_concurrent, poll_request, queue, start_request};
@@ -18,7 +19,7 @@ fn name(workflow: usize, number: usize) -> String {
     format!("{workflow}-{number:0500}")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn task_queues_beyond_the_budget_are_evicted_and_still_served() {
     let (mut cluster, port) = (Cluster::unstarted("memory-queues", 1), free_port());
     cluster.node(1).flags.extend(["--memory-limit=256MiB".to_owned(), format!("--metrics-port={port}")]);

@@ -4,6 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use bristlecone_cluster_tests::Node;
+use bristlecone_tier::tier;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd};
 use rustix::process::Signal;
 
@@ -61,7 +62,8 @@ fn expired(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2020, 1, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node`.
+#[tier(long, slow)]
 async fn certificates_and_cas_are_replaced_under_load() {
     let mut cluster = Cluster::first_members("node-tls-external", 3);
     let (dir, old, new) = (cluster.node(1).dir.join("secret"), Ca::new(), Ca::new());

@@ -23,6 +23,7 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 use bristlecone_proto::temporal::api::taskqueue::v1::{StickyExecutionAttributes, TaskQueue};
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_tier::tier;
 use bytes::Bytes;
 use tonic::{Code, Status};
 
@@ -49,7 +50,7 @@ struct Tokens {
     page: Bytes,
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     let mut source = Cluster::start("restore-source", 3).await;
     let uri = backup_uri(&mut source);
@@ -110,7 +111,7 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     assert_eq!(api.count(SCHEDULED_RUNS).await.expect("counted"), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
     let mut source = Cluster::unstarted("restore-original", 1);
     let archive = archival::shared_directory(&mut source);
@@ -140,7 +141,7 @@ async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
     crate::assert_error(&second.command(1, "backup", &["run", "--to", &uri]), "has the original's backups");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn an_operators_hold_accepts_results_and_repairs_until_it_is_read_only() {
     let mut cluster = Cluster::start("hold", 1).await;
     let (uri, api) = (backup_uri(&mut cluster), Api::new(&cluster.addresses()));

@@ -11,6 +11,7 @@ use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::preload::forbid_static_destructors;
 use bristlecone_cluster_tests::{Cluster, within};
+use bristlecone_tier::tier;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
@@ -20,7 +21,7 @@ use crate::{assert_error, assert_success, stderr};
 /// This many workflows with an input of 1 MiB fill more than one chunk.
 const LARGE_WORKFLOWS: i64 = 20;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(seaweedfs))]
 async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
     let (store, mut source) = (ObjectStore::s3().await, Cluster::unstarted("restore-outage", 1));
     let backups = Backups::in_store(&store);
@@ -44,7 +45,7 @@ async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
     let mut source = Cluster::unstarted("restore-interrupted", 1);
     source.node(1).flags.push("--shards=1".into());

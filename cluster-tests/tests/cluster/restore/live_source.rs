@@ -11,11 +11,12 @@ use bristlecone_cluster_tests::{Cluster, archival, until};
 use bristlecone_proto::admin::ResumeClusterRequest;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::ListArchivedWorkflowExecutionsRequest;
+use bristlecone_tier::tier;
 
 use super::backup_uri;
 use crate::{stderr, wait_cli_error, wait_cli_success};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_running_source_prevents_the_resume_and_its_later_runs_are_marked_in_the_archive() {
     let mut source = Cluster::unstarted("live-source", 1);
     let archive = archival::shared_directory(&mut source);

@@ -6,13 +6,16 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::{Backups, wait_current, wait_status};
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::{Cluster, backup};
+use bristlecone_tier::tier;
 use futures::future::try_join_all;
 
 use super::{WORKFLOWS, backup_uri};
 use crate::repair::{flip_manifest, wait_repaired};
 use crate::{assert_success, status_with_leaders};
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `splits_under_load_fail_no_call_and_survive_a_kill` and the simulation scenario
+/// `restore-under-faults`.
+#[tier(long, slow)]
 async fn nothing_is_lost_on_either_side_of_two_splits() {
     let mut source = Cluster::first_members("restore-splits", 3);
     let uri = backup_uri(&mut source);

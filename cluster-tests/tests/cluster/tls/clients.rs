@@ -9,6 +9,7 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::secure::{Certs, TlsClient};
 use bristlecone_cluster_tests::{Cluster, mode, scrape, until};
+use bristlecone_tier::tier;
 
 use super::{Server, bristlecone, run, wait_until_served};
 use crate::{assert_error, assert_success, stderr, wait_cli_success};
@@ -24,7 +25,7 @@ async fn succeeds(mut command: Command) -> Output {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn commands_use_the_temporal_settings_and_explain_failures() {
     let mut cluster = Cluster::secured("tls-clients", 1);
     let (certs, address, metrics_port) = (&cluster.certs().clone(), cluster.address(1), free_port());
@@ -87,7 +88,7 @@ async fn commands_use_the_temporal_settings_and_explain_failures() {
     assert_eq!(status(certs.client("admin"), "/metrics").await, 200);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn a_waiting_node_serves_tls_and_may_leave_its_metrics_port_open() {
     let mut server = Server::unstarted("tls-unjoined");
     server.node().set_start_mode(StartMode::Unjoined);
@@ -128,7 +129,7 @@ impl Drop for Script {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn the_cluster_script_runs_a_secured_cluster() {
     let mut cluster = Cluster::unstarted("tls-script", 1);
     // Below the harness's ports, so that no other test takes one of them.

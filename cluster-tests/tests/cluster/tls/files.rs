@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use bristlecone_cluster_tests::secure::TlsClient;
+use bristlecone_tier::tier;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
 use super::{Server, issue, openssl, run, wait_until_served};
@@ -12,7 +13,7 @@ use crate::{assert_error, assert_success, json, stderr, stdout};
 /// An address that is not loopback, and that no machine has.
 const REMOTE: &str = "192.0.2.1";
 
-#[test]
+#[tier(ci)]
 fn a_port_beyond_loopback_needs_protection_or_insecure() {
     let Server { certs, cluster: _cluster, .. } = &Server::unstarted("tls-matrix");
     let protections = [
@@ -46,7 +47,7 @@ fn a_port_beyond_loopback_needs_protection_or_insecure() {
     assert_error(&run(certs, "start-dev --tls-directory ."), "unexpected argument");
 }
 
-#[test]
+#[tier(ci)]
 fn bad_files_and_flags_get_errors_that_name_the_remedy() {
     let Server { certs, cluster: _cluster, .. } = &Server::unstarted("tls-errors");
     let write = |name: &str, bytes: &[u8]| fs::write(certs.path(name), bytes).expect("write the file");
@@ -103,7 +104,7 @@ fn bad_files_and_flags_get_errors_that_name_the_remedy() {
     assert_eq!(json(&run(certs, "cert inspect -o json expired.pem"), 2)[0]["status"], "expired");
 }
 
-#[test]
+#[tier(ci, needs(openssl))]
 fn cert_commands_write_private_files_that_strict_verifiers_accept() {
     let Server { certs, cluster: _cluster, .. } = &Server::unstarted("tls-cert");
     let printed = assert_success(&run(certs, "cert init --dir new --host db.example.com,10.0.0.1,*.example.com"));
@@ -141,7 +142,7 @@ fn cert_commands_write_private_files_that_strict_verifiers_accept() {
     assert_success(&verify("-purpose sslclient -CAfile new/client-ca.crt new/clients/worker.crt"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(openssl))]
 async fn serves_every_key_format_through_an_intermediate_and_only_tls_13() {
     let mut server = Server::start("tls-formats", &[]).await;
     let certs = &server.certs.clone();

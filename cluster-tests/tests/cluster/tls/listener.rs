@@ -8,6 +8,7 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::secure::{Certs, SERVER_NAME, TlsClient, handshake};
 use bristlecone_cluster_tests::{scrape, until, within};
+use bristlecone_tier::tier;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rustls::{ClientConnection, HandshakeKind};
 use time::OffsetDateTime;
@@ -37,7 +38,7 @@ async fn closed(what: &str, mut stream: impl AsyncRead + Unpin) {
     drop(within(what, CLOSE_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(openssl))]
 async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     let mut server = Server::start("tls-client-auth", &["--tls-client-auth=required", "--tls-min-version=1.2"]).await;
     let (certs, address) = (&server.certs.clone(), &server.address.clone());
@@ -84,7 +85,7 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     open(&newcomer, address).await.expect("the other CA is still trusted");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci)]
 async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     let mut server = Server::unstarted("tls-hostile");
     // This leaves about 70 connections for the API, and 18 for the metrics.

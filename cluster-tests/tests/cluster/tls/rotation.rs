@@ -10,6 +10,7 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::secure::{Certs, TlsClient};
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_tier::tier;
 
 use super::wait_until_served;
 
@@ -32,7 +33,7 @@ fn publish(certs: &Certs, version: &str, cert: &str, key: &str, client_cas: &str
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tier(ci, needs(go_sdk))]
 async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     let mut cluster = Cluster::secured("tls-rotation", 3);
     let (old, addresses) = (cluster.certs().clone(), cluster.addresses());

@@ -6,6 +6,7 @@ use bristlecone_cluster_tests::limits::Limit;
 use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Node, until};
+use bristlecone_tier::tier;
 
 use super::{Harness, SETTLE_TIMEOUT, rounds};
 
@@ -19,14 +20,16 @@ const WRITES_PER_SECOND: u32 = 10;
 const BYTES_PER_SECOND: u32 = 1 << 20;
 const CPU_PERCENT: u32 = 5;
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by the simulated clocks and disks and the scenario `clock-jump`.
+#[tier(long, slow, needs(cgroups, go_sdk, python_sdk, root))]
 async fn a_disk_is_slow() {
     let harness = Harness::on_machines("slow-disk").await;
     let limit = |node: &Node| Limit::writes(&node.disk().dir, WRITES_PER_SECOND, BYTES_PER_SECOND);
     slowed(harness, "a slow disk", limit, DISK_SETTLES).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// In the `ci` tier, this is covered by `starvation` in the cluster tests.
+#[tier(long, alone, slow, needs(cgroups, go_sdk, python_sdk))]
 async fn a_node_is_starved() {
     let limit = |_: &Node| Limit::cpu(CPU_PERCENT);
     slowed(Harness::start("starved").await, "a node with 5 % of a core", limit, CPU_SETTLES).await;
