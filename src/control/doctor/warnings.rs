@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A record has only text from our own source code, numbers, and the fields on an allow-list. A message is cut at its
-//! first placeholder. `cluster-tests/tests/tidy.rs` checks that no message of ours begins with one. The messages of
+//! first placeholder. `cluster-tests/tidy` checks that no message of ours begins with one. The messages of
 //! libraries are left out, because that check does not cover them.
 
 use std::collections::VecDeque;

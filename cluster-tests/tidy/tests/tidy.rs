@@ -28,7 +28,9 @@ const TOP: [&str; 16] = [
 ];
 
 /// The directories of the crates. Each may depend only on those before it.
-const CRATES: [&str; 21] = [
+const CRATES: [&str; 23] = [
+    "cluster-tests/tidy",
+    "cluster-tests/tier",
     "proto/api",
     "proto/raft",
     "proto",
@@ -66,7 +68,7 @@ const TECHNOLOGIES: [(&str, &str); 3] = [("rocksdb", "storage"), ("openraft", "r
 const MACHINE: [&str; 8] = ["bristlecone-proto", "bytes", "jiff", "prost", "prost-types", "serde", "serde_json", "url"];
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a member of the workspace").to_path_buf()
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("a member of the workspace").to_path_buf()
 }
 
 /// Returns the relative and absolute path of every file in the tree.
@@ -255,6 +257,35 @@ fn no_placeholders_or_disabled_tests() {
     for (name, text) in texts().into_iter().filter(|(name, _)| !is_lock(name)) {
         let left = marks.iter().chain(&skips).filter(|mark| text.contains(*mark));
         found.extend(left.map(|mark| format!("{name}: {mark}")));
+    }
+    assert_none(found);
+}
+
+/// A plain test is in the quick tier and has no needs, which is wrong for a test that starts servers.
+#[test]
+fn process_tests_declare_their_tier() {
+    let mut found = Vec::new();
+    for (name, text) in sources().into_iter().filter(|(name, _)| name.starts_with("cluster-tests/tests/")) {
+        let is_plain = |line: &&str| ["#[test]", "#[tokio::test"].iter().any(|it| line.trim_start().starts_with(it));
+        found.extend(text.lines().filter(is_plain).map(|line| format!("{name}: use #[tier] instead of {line}")));
+    }
+    assert_none(found);
+}
+
+/// The runner would take a module or test for part of a `#[tier]` declaration if it had the name of a segment.
+#[test]
+fn no_test_path_looks_like_a_tier_declaration() {
+    let words = ["idle", "alone", "background", "shared", "in_memory", "slow", "no_rotation"];
+    let is_segment = |name: &str| words.contains(&name) || name.starts_with("tier_") || name.starts_with("needs_");
+    let dirs = ["cluster-tests/tests/", "cluster-tests/sim/tests/"];
+    let mut found = Vec::new();
+    for (name, text) in sources().into_iter().filter(|(name, _)| dirs.iter().any(|dir| name.starts_with(dir))) {
+        for (previous, line) in text.lines().zip(text.lines().skip(1)) {
+            let is_test = previous.starts_with("#[tier") || previous.starts_with("#[test");
+            let keyword = if is_test { "fn" } else { "mod" };
+            let mut words = line.split([' ', ';', '(']).skip_while(|word| *word != keyword);
+            found.extend(words.nth(1).filter(|item| is_segment(item)).map(|item| format!("{name}: {item}")));
+        }
     }
     assert_none(found);
 }
