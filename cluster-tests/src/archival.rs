@@ -3,7 +3,7 @@
 //! A test calls [`configure`] before it starts its nodes, then [`enable`], [`close_run`] and [`wait_purged`]. All of
 //! them act on [`NAMESPACE`].
 
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use crate::api::{Api, NAMESPACE, execution};
 use crate::cluster::RECOVERY_TIMEOUT;
-use crate::{Cluster, mode, until};
+use crate::{Cluster, needs, until};
 
 /// Dynamic settings with which a closed run is archived and, with a retention of one second, purged within seconds.
 pub const FAST_SETTINGS: [&str; 3] = [
@@ -164,10 +164,8 @@ pub async fn wait_archived(cluster: &Cluster, number: usize) {
     wait_status(cluster, number, "an empty archival backlog", |status| status["backlog"] == 0).await;
 }
 
-/// Runs the `temporal` CLI against a node. `arguments` are separated by spaces. Skips the test if the CLI is not
-/// installed.
+/// Runs the `temporal` CLI against a node. `arguments` are separated by spaces.
 pub fn temporal(address: &str, arguments: &str) -> Output {
-    let mut command = Command::new("temporal");
-    let output = command.args(arguments.split_whitespace()).args(["--address", address]).output();
-    output.unwrap_or_else(|error| mode::skip(format_args!("cannot run the temporal CLI: {error}")))
+    let mut command = needs::program("temporal_cli", "temporal");
+    command.args(arguments.split_whitespace()).args(["--address", address]).output().expect("run the temporal CLI")
 }

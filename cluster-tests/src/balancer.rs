@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
-use crate::mode::skip;
 use crate::node::free_port;
 use crate::scrape::get;
 use crate::secure::TlsClient;
-use crate::{Cluster, until};
+use crate::{Cluster, needs, until};
 
 const EXAMPLE: &str = include_str!("../../docs/examples/haproxy.cfg");
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -24,8 +23,7 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Starts a balancer for the nodes of an unstarted cluster, and gives them the flags that it needs. Skips the test
-    /// if HAProxy is not installed.
+    /// Starts a balancer for the nodes of an unstarted cluster, and gives them the flags that it needs.
     pub fn start(cluster: &mut Cluster) -> Self {
         let address = format!("127.0.0.1:{}", free_port());
         let tls = TlsClient::of(&cluster.address(1)).inspect(|client| client.register(&address));
@@ -41,8 +39,8 @@ impl Balancer {
         }
         let path = cluster.node(1).dir.with_file_name("haproxy.cfg");
         std::fs::write(&path, config).expect("write to the temporary directory");
-        let process = Command::new("haproxy").args(["-q", "-db", "-f"]).arg(path).kill_on_drop(true).spawn();
-        let process = process.unwrap_or_else(|error| skip(format!("cannot run haproxy: {error}")));
+        let mut haproxy = Command::from(needs::program("haproxy", "haproxy"));
+        let process = haproxy.args(["-q", "-db", "-f"]).arg(path).kill_on_drop(true).spawn().expect("run haproxy");
         Self { address, probe_ports, _process: process }
     }
 

@@ -17,6 +17,7 @@ use bristlecone_storage::state::keys::slot_of;
 use tonic::transport::Channel;
 
 use crate::disk::Disk;
+use crate::needs;
 use crate::network::Network;
 use crate::node::{Location, Node, StartMode, free_port, server_binary};
 use crate::secure::{self, Certs, TlsClient};
@@ -90,11 +91,17 @@ impl Cluster {
         Self { dir, nodes: Vec::new(), forgotten: Vec::new(), network: None, certs: None }
     }
 
-    /// Creates `count` nodes without starting them. Each gets its own network namespace and file system.
+    /// Creates `count` nodes without starting them. Each gets its own network namespace and file system. Needs root.
+    pub fn on_machines(name: &str, count: usize) -> Self {
+        needs::assert_declared("root");
+        Self::try_on_machines(name, count).expect("give each node a network namespace and a file system")
+    }
+
+    /// Like [`Cluster::on_machines`], for a test that injects no network or disk fault and can also run without root.
     ///
     /// # Errors
     /// Fails if the host lacks the required privileges, tools or kernel features.
-    pub fn on_machines(name: &str, count: usize) -> anyhow::Result<Self> {
+    pub fn try_on_machines(name: &str, count: usize) -> anyhow::Result<Self> {
         let mut cluster = Self::empty(name);
         cluster.network = Some(Network::new(MACHINES_MAX)?);
         for _ in 0..count {
@@ -105,6 +112,7 @@ impl Cluster {
 
     /// Returns the network of a cluster created by [`Cluster::on_machines`]. Panics for any other cluster.
     pub fn network(&self) -> &Network {
+        needs::assert_declared("root");
         self.network.as_ref().expect("cluster was created by on_machines")
     }
 
@@ -123,7 +131,7 @@ impl Cluster {
             self.network.as_ref().map_or_else(Location::local, |network| network.location(self.nodes.len() + 1));
         let number = self.create(location, self.next_start_mode());
         if self.network.is_some() {
-            self.node(number).mount_disk(crate::disk::SIZE)?;
+            self.node(number).try_mount_disk(crate::disk::SIZE)?;
         }
         Ok(number)
     }

@@ -10,6 +10,8 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use rustix::fs::{FallocateFlags, fallocate};
 
+use crate::needs;
+
 /// The usual size in bytes. The image file is sparse.
 pub const SIZE: u64 = 4 << 30;
 /// Issues EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH on each directory given as an argument.
@@ -46,6 +48,7 @@ impl Disk {
 
     /// Simulates a simultaneous power loss on all `disks`.
     pub fn power_off<'a>(disks: impl Iterator<Item = &'a Self>) {
+        needs::assert_declared("python3");
         let mut arguments: Vec<&Path> = vec!["-c".as_ref(), SHUTDOWN_SCRIPT.as_ref()];
         arguments.extend(disks.map(|disk| disk.dir.as_path()));
         run("python3", &arguments).expect("shut down the file systems");

@@ -23,6 +23,7 @@ pub mod jwt;
 pub mod limits;
 pub mod load;
 pub mod mode;
+pub mod needs;
 pub mod network;
 pub mod node;
 pub mod object_store;

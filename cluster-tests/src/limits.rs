@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::Context;
 
+use crate::needs;
+
 const CPU: &str = "/sys/fs/cgroup/cpu";
 const DISK: &str = "/sys/fs/cgroup/blkio";
 const MEMORY: &str = "/sys/fs/cgroup/memory";
@@ -61,6 +63,7 @@ impl Limit {
     }
 
     fn new(kind: &str) -> anyhow::Result<Self> {
+        needs::assert_declared("cgroups");
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = Path::new(kind).join(format!("bristlecone-{}-{number}", std::process::id()));

@@ -15,6 +15,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, ensure};
 
+use crate::needs;
 use crate::node::Location;
 
 /// Forwards IP packets between a TUN device in each namespace, dropping, duplicating and delaying some at random.
@@ -157,7 +158,7 @@ impl Network {
     /// packet also keeps their order.
     ///
     /// # Errors
-    /// Fails if Python or TUN devices are unavailable.
+    /// Fails if TUN devices are unavailable.
     pub fn make_lossy(
         &self,
         drop_rate: f64,
@@ -166,12 +167,13 @@ impl Network {
     ) -> anyhow::Result<LossyGuard> {
         let ends = (1..=self.count).map(|node| format!("{}={}", self.namespace(node), self.address(node)));
         let [delay_min, delay_max] = [delay_ms.start(), delay_ms.end()].map(|ms| f64::from(*ms) / 1_000.0);
-        let mut command = Command::new("python3");
+        needs::assert_declared("tun");
+        let mut command = needs::program("python3", "python3");
         command
             .args(["-c", LOSSY_FORWARDER])
             .args([drop_rate, duplicate_rate, delay_min, delay_max].map(|value| value.to_string()))
             .args(ends);
-        let mut helper = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("python3 is missing")?;
+        let mut helper = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot run python3")?;
         let mut stdout = BufReader::new(helper.stdout.take().context("the helper has no stdout")?);
         let mut first = String::new();
         stdout.read_line(&mut first)?;
@@ -196,12 +198,13 @@ impl Network {
     /// Limits a node's inbound bandwidth to `rate`, given in `tc` syntax.
     ///
     /// # Errors
-    /// Fails if `tc` is missing or the kernel lacks the token bucket filter.
+    /// Fails if the kernel lacks the token bucket filter.
     pub fn limit_bandwidth(&self, node: usize, rate: &str) -> anyhow::Result<()> {
         let device = format!("{}v{node}", self.tag);
         let limits = ["tbf", "rate", rate, "burst", "64kb", "latency", "300ms"];
-        let output = Command::new("tc").args(["qdisc", "replace", "dev", &device, "root"]).args(limits).output();
-        let output = output.context("tc (iproute2) is missing")?;
+        let output =
+            needs::program("tc", "tc").args(["qdisc", "replace", "dev", &device, "root"]).args(limits).output();
+        let output = output.context("cannot run tc")?;
         ensure!(output.status.success(), "tc: {}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
     }

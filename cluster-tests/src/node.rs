@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::RECOVERY_TIMEOUT;
 use crate::disk::Disk;
+use crate::needs;
 use crate::wait::until;
 
 /// The ports that nodes listen on. They are below the ephemeral range, so that no outgoing connection takes a node's
@@ -109,17 +110,20 @@ impl Node {
         self.data_dir = data_dir;
     }
 
-    /// Mounts a dedicated file system and places the data directory on it for the next start.
-    ///
-    /// # Errors
-    /// See [`Disk::new`].
-    pub fn mount_disk(&mut self, bytes: u64) -> anyhow::Result<()> {
+    /// Mounts a dedicated file system and places the data directory on it for the next start. Needs root.
+    pub fn mount_disk(&mut self, bytes: u64) {
+        needs::assert_declared("root");
+        self.try_mount_disk(bytes).expect("mount a file system, which needs root");
+    }
+
+    pub(crate) fn try_mount_disk(&mut self, bytes: u64) -> anyhow::Result<()> {
         self.data_dir = self.disk.insert(Disk::new(self.dir.join("disk"), bytes)?).dir.join("data");
         Ok(())
     }
 
     /// Returns the node's file system. Panics unless [`Node::mount_disk`] was called.
     pub fn disk(&self) -> &Disk {
+        needs::assert_declared("root");
         self.disk.as_ref().expect("mount_disk was called")
     }
 

@@ -1,9 +1,8 @@
 //! Object stores for tests: a directory, SeaweedFS for S3 and Google Cloud Storage, and Azurite for Azure.
 //!
 //! # Contract
-//! Clients reach a server through a proxy, so an outage begins and ends at once and loses no object. A test whose
-//! server is not installed is skipped. Dropping a store kills its server and deletes its objects, unless the test has
-//! failed.
+//! Clients reach a server through a proxy, so an outage begins and ends at once and loses no object. Dropping a store
+//! kills its server and deletes its objects, unless the test has failed.
 
 mod azurite;
 mod gateway;
@@ -172,15 +171,6 @@ impl Drop for ObjectStore {
             drop(fs::remove_dir_all(&self.dir));
         }
     }
-}
-
-/// Returns a command for `program`, or skips the test if that is not on the path.
-fn installed(program: &str) -> Command {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    if !std::env::split_paths(&path).any(|dir| dir.join(program).exists()) {
-        crate::mode::skip(format!("{program} is not installed: see need_object_stores in scripts/lib.sh"));
-    }
-    Command::new(program)
 }
 
 /// Sends a request such as `PUT /path` to a local port, and fails unless the response has one of the `accepted`

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A program reads commands from its standard input, one per line, and exits when that is closed. It responds with a
-//! line that begins with `reply: `. A test whose SDK is not installed is skipped.
+//! line that begins with `reply: `.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::mode::tool;
+use crate::needs;
 use crate::secure::TlsClient;
 use crate::wait::within;
 
@@ -33,13 +33,14 @@ pub struct Program {
 impl Program {
     /// Starts `cluster-tests/sdk/go/NAME`. Its first argument is `address`, and it gets the TLS settings for that.
     pub fn go(name: &str, address: &str, arguments: &[&str]) -> Self {
-        let command = Command::new(tool("BRISTLECONE_GO_PROGRAMS").join(name));
+        let command = Command::new(needs::path("go_sdk", "BRISTLECONE_GO_PROGRAMS").join(name));
         Self::start(format!("go/{name}"), command, address, arguments)
     }
 
     /// Like [`Program::go`], for `cluster-tests/sdk/python/NAME.py`.
     pub fn python(name: &str, address: &str, arguments: &[&str]) -> Self {
-        let (name, mut command) = (format!("python/{name}.py"), Command::new(tool("BRISTLECONE_PYTHON")));
+        let name = format!("python/{name}.py");
+        let mut command = Command::new(needs::path("python_sdk", "BRISTLECONE_PYTHON"));
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("sdk").join(&name));
         Self::start(name, command, address, arguments)
     }

@@ -2,17 +2,17 @@
 //!
 //! The two load programs check their own workflows and every gRPC attempt, and exit with an error if one failed.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::balancer::Balancer;
-use bristlecone_cluster_tests::mode::{is_full, tool};
+use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::program::Program;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::{Cluster, needs, until};
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_tier::tier;
 
@@ -37,7 +37,7 @@ async fn rolling_restarts_behind_haproxy() {
 /// Upgrades from the previous version, rolls back, upgrades again and finalizes.
 #[tier(long, in_memory, slow, no_rotation, needs(go_sdk, haproxy, previous_version, python_sdk))]
 async fn rolling_upgrade_behind_haproxy() {
-    let (old, new) = (tool("BRISTLECONE_PREVIOUS_BIN"), server_binary());
+    let (old, new) = (previous_binary(), server_binary());
     let mut deployment = Deployment::start("upgrade", &old).await;
     for binary in [&new, &old, &new] {
         for number in deployment.cluster.numbers() {
@@ -75,7 +75,7 @@ async fn rolling_upgrade_behind_haproxy() {
 #[tier(long, no_rotation, needs(previous_version))]
 async fn upgrade_by_restoring_a_backup_of_the_previous_version() {
     let mut source = Cluster::unstarted("previous-backup", 1);
-    source.node(1).binary = Some(tool("BRISTLECONE_PREVIOUS_BIN"));
+    source.node(1).binary = Some(previous_binary());
     source.start_all();
     source.wait_healthy().await;
     let dir = source.node(1).dir.join("backups");
@@ -101,6 +101,10 @@ async fn upgrade_by_restoring_a_backup_of_the_previous_version() {
     api.start("after", "W", "backlog", &(), "after").await.expect("started");
     assert_eq!(api.count("ExecutionStatus = 'Running'").await.expect("counted"), 41);
     cluster.assert_equal_replicas().await;
+}
+
+fn previous_binary() -> PathBuf {
+    needs::path("previous_version", "BRISTLECONE_PREVIOUS_BIN")
 }
 
 /// Three nodes behind HAProxy, under load.

@@ -5,14 +5,14 @@ use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use super::{BUCKET, ObjectStore, START_TIMEOUT, installed, send};
+use super::{BUCKET, ObjectStore, START_TIMEOUT, send};
 use crate::node::free_port;
-use crate::until;
+use crate::{needs, until};
 
 const ACCOUNT: &str = "tester";
 
 pub async fn start() -> ObjectStore {
-    let mut command = installed("azurite-blob");
+    let mut command = needs::program("azurite", "azurite-blob");
     let mut store = ObjectStore::empty("azure");
     let (key, port) = (rand::random::<[u8; 32]>(), free_port());
     let (encoded_key, token) = (STANDARD.encode(key), sas_token(&key));

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{BUCKET, ObjectStore, START_TIMEOUT, installed, send};
+use super::{BUCKET, ObjectStore, START_TIMEOUT, send};
 use crate::node::free_port;
-use crate::until;
+use crate::{needs, until};
 
 pub async fn s3() -> ObjectStore {
     let mut store = ObjectStore::empty("s3");
@@ -37,7 +37,7 @@ pub async fn gcs() -> ObjectStore {
 
 /// Starts the server with one bucket, and returns the URL for clients. Without a user, it accepts every request.
 async fn start(store: &mut ObjectStore, identity: Option<Value>, ca_file: Option<&Path>) -> String {
-    let mut command = installed("weed");
+    let mut command = needs::program("seaweedfs", "weed");
     // It would take these as its administrator's keys.
     command.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
     let (s3, filer) = (free_port(), free_port());

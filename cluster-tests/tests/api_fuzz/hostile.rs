@@ -10,7 +10,7 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::jwt::TokenIssuer;
 use bristlecone_cluster_tests::limits::Limit;
-use bristlecone_cluster_tests::mode::{is_full, setting, skip};
+use bristlecone_cluster_tests::mode::{is_full, setting};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
@@ -92,7 +92,7 @@ async fn hostile_callers_harm_nobody_else() {
         flags.extend([format!("--ui-port={console}"), format!("--metrics-port={metrics}")]);
         flags.extend(issuer.flags().into_iter().chain([format!("--memory-limit={MEMORY_LIMIT_MIB}MiB")]));
         flags.push("--set=history.enableSignalWithStartFromWorkflow=true".to_owned());
-        limits.push(Limit::memory(MEMORY_LIMIT_MIB << 20).unwrap_or_else(|error| skip(error)));
+        limits.push(Limit::memory(MEMORY_LIMIT_MIB << 20).expect("create a cgroup"));
     }
     cluster.start_all();
     for (node, limit) in cluster.running_nodes().zip(&limits) {

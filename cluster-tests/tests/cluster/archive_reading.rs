@@ -177,13 +177,16 @@ async fn an_encrypted_archive_is_readable_only_with_its_key() {
     assert_success(&run(&["archive", "verify", "--from", &uri, "--key-file", &key]));
 }
 
-#[tier(ci, needs(azurite, seaweedfs))]
+#[tier(ci, needs(seaweedfs))]
 async fn a_large_history_is_paged_from_a_cloud_store() {
     read_from(&ObjectStore::s3().await, if mode::is_full() { 90 } else { 6 }).await;
-    if mode::is_full() {
-        read_from(&ObjectStore::azure().await, 6).await;
-        read_from(&ObjectStore::gcs().await, 6).await;
-    }
+}
+
+/// In the `ci` tier, this is covered by the same test with S3.
+#[tier(long, needs(azurite, seaweedfs))]
+async fn a_large_history_is_paged_from_azure_and_gcs() {
+    read_from(&ObjectStore::azure().await, 6).await;
+    read_from(&ObjectStore::gcs().await, 6).await;
 }
 
 /// Archives a run with signals of 500 kB each, and reads it back, also while the store hangs.

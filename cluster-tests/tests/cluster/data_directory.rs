@@ -7,7 +7,7 @@ use std::process::Command;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, fetch_status};
-use bristlecone_cluster_tests::mode::skip;
+use bristlecone_cluster_tests::needs;
 use bristlecone_cluster_tests::node::{StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::{Cluster, Node, until};
 use bristlecone_tier::tier;
@@ -68,10 +68,10 @@ fn wrapped(wrapper: &[&str], command: &Command) -> Command {
     outer
 }
 
-fn require_wrapper(wrapper: &[&str]) {
-    if !wrapped(wrapper, &Command::new("true")).status().is_ok_and(|status| status.success()) {
-        skip(format_args!("needs root and {}", wrapper[0]));
-    }
+fn assert_wrapper_works(need: &str, wrapper: &[&str]) {
+    needs::assert_declared(need);
+    let output = wrapped(wrapper, &Command::new("true")).output();
+    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "cannot run {wrapper:?}: {output:?}");
 }
 
 #[tier(ci, idle)]
@@ -152,7 +152,7 @@ async fn reports_missing_permission() {
     let capabilities = "-dac_override,-dac_read_search";
     let as_root = ["setpriv", "--bounding-set", capabilities, "--inh-caps", capabilities];
     let wrapper: &[&str] = if rustix::process::geteuid().is_root() { &as_root } else { &["env"] };
-    require_wrapper(wrapper);
+    assert_wrapper_works("file_permissions", wrapper);
     let mut cluster = Cluster::unstarted("permissions", 1);
     let node = cluster.node(1);
     let data = node.data_dir();
@@ -192,7 +192,7 @@ async fn reports_read_only_file_system() {
     fs::create_dir_all(&data).expect("created");
     let script = r#"mount --bind -o ro "$0" "$0" && exec "$@""#;
     let wrapper = ["unshare", "--mount", "sh", "-c", script, data.to_str().expect("UTF-8")];
-    require_wrapper(&wrapper);
+    assert_wrapper_works("root", &wrapper);
     assert_fails(node, wrapped(&wrapper, &node.command()), &data, "Read-only file system").await;
 }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
-use bristlecone_cluster_tests::mode::{is_full, skip};
+use bristlecone_cluster_tests::mode::is_full;
+use bristlecone_cluster_tests::needs;
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port};
 use bristlecone_cluster_tests::preload::FakeDns;
 use bristlecone_cluster_tests::scrape::{get, metric};
@@ -222,9 +223,8 @@ async fn bootstrap_flag_does_not_serve_a_second_cluster() {
 
 #[tier(ci, idle, needs(ipv6))]
 async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
-    if let Err(error) = TcpListener::bind("[::1]:0") {
-        skip(format!("no IPv6 loopback address: {error}"));
-    }
+    needs::assert_declared("ipv6");
+    TcpListener::bind("[::1]:0").expect("listen on the IPv6 loopback address");
     let mut cluster = without_roles("growing", 3);
     start_dev(cluster.node(1)).await.start("kept", "W", "q", &(), "kept").await.expect("started");
     let id = cluster_id(&cluster, 1).await;

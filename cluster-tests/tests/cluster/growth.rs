@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
-use bristlecone_cluster_tests::mode::{is_full, skip};
+use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_tier::tier;
@@ -33,7 +33,7 @@ async fn three_nodes_join_and_the_first_three_leave_at_once() {
 }
 
 async fn grow_and_replace(flags: &[String]) {
-    let mut cluster = Cluster::on_machines("growth", 3).unwrap_or_else(|error| skip(error));
+    let mut cluster = Cluster::on_machines("growth", 3);
     cluster.node(1).flags.extend_from_slice(flags);
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -45,7 +45,7 @@ async fn grow_and_replace(flags: &[String]) {
 
     let before = terms(&cluster).await;
     for number in 4..=6 {
-        cluster.network().limit_bandwidth(number, RATE).unwrap_or_else(|error| skip(error));
+        cluster.network().limit_bandwidth(number, RATE).expect("limit the bandwidth");
         cluster.add();
     }
     wait_until_spread(&cluster, 6, 5).await;

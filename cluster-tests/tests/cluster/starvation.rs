@@ -6,7 +6,7 @@ use std::time::Duration;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::limits::Limit;
-use bristlecone_cluster_tests::mode::{is_full, skip};
+use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_tier::tier;
@@ -18,7 +18,7 @@ use super::terms;
 async fn overloaded_nodes_with_a_cpu_quota_keep_their_leaders() {
     // The short form runs an unoptimized server.
     let (percent, seconds) = if is_full() { (10, 100) } else { (20, 25) };
-    let limits = [(); 3].map(|()| Limit::cpu(percent).unwrap_or_else(|error| skip(error)));
+    let limits = [(); 3].map(|()| Limit::cpu(percent).expect("create a cgroup"));
     let mut cluster = Cluster::start("starvation", 3).await;
     let before = terms(&cluster).await;
     for (limit, node) in limits.iter().zip(cluster.running_nodes()) {

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::Backups;
-use bristlecone_cluster_tests::mode::skip;
+use bristlecone_cluster_tests::needs;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::restore::restore_command;
 use bristlecone_cluster_tests::{Cluster, Node, archival};
@@ -151,9 +151,8 @@ struct Trace {
 
 impl Trace {
     fn new(root: PathBuf) -> Self {
-        if !Command::new("strace").arg("true").output().is_ok_and(|output| output.status.success()) {
-            skip("strace is missing or not permitted");
-        }
+        let traced = needs::program("strace", "strace").arg("true").output().expect("run strace");
+        assert!(traced.status.success(), "strace is not permitted: {traced:?}");
         fs::create_dir(root.join("trace")).expect("write to the temporary directory");
         Self { root }
     }

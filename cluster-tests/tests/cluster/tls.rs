@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::secure::{Certs, TlsClient, handshake};
-use bristlecone_cluster_tests::{Cluster, Node, mode, until};
+use bristlecone_cluster_tests::{Cluster, Node, needs, until};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
@@ -107,8 +107,8 @@ fn run(certs: &Certs, line: &str) -> Output {
     bristlecone(certs, line).output().expect("run the command")
 }
 
-/// Runs OpenSSL in `certs`, or skips the test if it is not installed.
+/// Runs OpenSSL in `certs`.
 fn openssl(certs: &Certs, line: &str) -> Output {
-    let output = Command::new("openssl").current_dir(&certs.dir).args(line.split_whitespace()).output();
-    output.unwrap_or_else(|error| mode::skip(format_args!("cannot run openssl: {error}")))
+    let mut command = needs::program("openssl", "openssl");
+    command.current_dir(&certs.dir).args(line.split_whitespace()).output().expect("run openssl")
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, start_request};
-use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
@@ -79,7 +78,7 @@ async fn disks_fill_up() {
 async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     let mut cluster = Cluster::unstarted("tenant-fills-disks", 3);
     for number in cluster.numbers() {
-        cluster.node(number).mount_disk(300 << 20).unwrap_or_else(|error| skip(error));
+        cluster.node(number).mount_disk(300 << 20);
     }
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -170,7 +169,7 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
 #[tier(ci, needs(root))]
 async fn a_node_starts_on_a_disk_that_cannot_take_the_rows_of_its_log() {
     let mut cluster = Cluster::unstarted("replay-on-full-disk", 1);
-    cluster.node(1).mount_disk(1 << 30).unwrap_or_else(|error| skip(error));
+    cluster.node(1).mount_disk(1 << 30);
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());

@@ -31,7 +31,7 @@ use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::load::Load;
-use bristlecone_cluster_tests::mode::{is_full, setting, skip};
+use bristlecone_cluster_tests::mode::{is_full, setting};
 use bristlecone_cluster_tests::node::{Node, server_binary};
 use bristlecone_cluster_tests::probe::Probes;
 use bristlecone_cluster_tests::until;
@@ -73,16 +73,13 @@ impl Harness {
         Self::start_with(name, three_nodes(name)).await
     }
 
-    /// Like [`Self::start`], for network and disk faults. Skips the test if the nodes cannot be isolated.
+    /// Like [`Self::start`], for network and disk faults.
     async fn on_machines(name: &str) -> Self {
-        Self::start_with(name, Cluster::on_machines(name, 3).unwrap_or_else(|error| skip(error))).await
+        Self::start_with(name, Cluster::on_machines(name, 3)).await
     }
 
-    /// Like [`Self::start`], with a library preloaded into each node. Skips the test if that is not possible.
+    /// Like [`Self::start`], with a library preloaded into each node.
     async fn preloaded<T>(name: &str, install: fn(&mut Node) -> T) -> (Self, [T; 3]) {
-        if !cfg!(target_os = "linux") {
-            skip("libraries are preloaded on Linux only");
-        }
         let mut cluster = three_nodes(name);
         let installed = [1, 2, 3].map(|number| install(cluster.node(number)));
         (Self::start_with(name, cluster).await, installed)
@@ -288,7 +285,7 @@ impl Harness {
 
 /// Creates three unstarted nodes, each with its own network and file system if the host supports that.
 fn three_nodes(name: &str) -> Cluster {
-    Cluster::on_machines(name, 3).unwrap_or_else(|error| {
+    Cluster::try_on_machines(name, 3).unwrap_or_else(|error| {
         println!("the nodes share one network and one file system: {error:#}");
         Cluster::unstarted(name, 3)
     })

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::shard_of;
-use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{until, within};
 use bristlecone_tier::tier;
@@ -189,7 +188,7 @@ async fn packet_loss_duplication_and_delay() {
     let offered_before = offer.end();
     let terms = harness.terms().await;
     let lossy =
-        harness.cluster.network().make_lossy(LOST, DUPLICATED, 0..=DELAY_MS_MAX).unwrap_or_else(|error| skip(error));
+        harness.cluster.network().make_lossy(LOST, DUPLICATED, 0..=DELAY_MS_MAX).expect("make the network lossy");
     harness.begin_outage();
     let offer = harness.load.offer(OFFERED);
     let during = harness.measure_throughput(LOSSY_DURATION * rounds as u32).await;

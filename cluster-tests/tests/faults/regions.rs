@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::backup::{self, Backups};
 use bristlecone_cluster_tests::cluster::connect;
-use bristlecone_cluster_tests::mode::{is_full, skip};
+use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, ObjectStore};
 use bristlecone_proto::admin::BackupStatusRequest;
@@ -28,11 +28,11 @@ const LOST: usize = 3;
 /// `backup-between-distant-nodes`.
 #[tier(long, alone, slow, needs(go_sdk, python3, python_sdk, root, tun))]
 async fn distant_regions_are_stable_and_one_can_be_lost() {
-    let mut cluster = Cluster::on_machines("regions", 3).unwrap_or_else(|error| skip(error));
+    let mut cluster = Cluster::on_machines("regions", 3);
     for number in cluster.numbers() {
         cluster.node(number).flags.push(format!("--locality=region=r{number}"));
     }
-    let distance = cluster.network().make_lossy(0.0, 0.0, DELAY_MS).unwrap_or_else(|error| skip(error));
+    let distance = cluster.network().make_lossy(0.0, 0.0, DELAY_MS).expect("delay the packets");
     let store = ObjectStore::directory();
     let backups = Backups::in_store(&store);
     let mut harness = Harness::start_with("regions", cluster).await;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bristlecone_cluster_tests::limits::Limit;
-use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_tier::tier;
 use rand::RngExt;
@@ -91,7 +90,7 @@ async fn random_fault_sequence() {
                 harness.cluster.network().unmute(victim);
             }
             Fault::Starve => {
-                let limit = Limit::cpu(CPU_PERCENT).unwrap_or_else(|error| skip(error));
+                let limit = Limit::cpu(CPU_PERCENT).expect("create a cgroup");
                 limit
                     .apply_to(harness.cluster.node(victim).pid().expect("the process is running"))
                     .expect("the process is running");

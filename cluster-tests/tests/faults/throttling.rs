@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bristlecone_cluster_tests::limits::Limit;
-use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Node, until};
 use bristlecone_tier::tier;
@@ -40,7 +39,7 @@ async fn slowed(mut harness: Harness, title: &str, limit: impl Fn(&Node) -> anyh
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;
-        let limit = limit(harness.cluster.node(victim)).unwrap_or_else(|error| skip(error));
+        let limit = limit(harness.cluster.node(victim)).expect("create a cgroup");
         let led = harness.led_by(victim).await;
         let before = harness.measure_throughput(WINDOW).await;
         harness.times.add("signal p99 before", before.p99);
