@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-/// The namespace that the harness uses.
+/// The namespace that the harness uses by default.
 pub const NAMESPACE: &str = "default";
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a call is retried on the next node.
@@ -32,6 +32,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone)]
 pub struct Api {
     nodes: Vec<Channel>,
+    /// The namespace of the requests that the client builds.
+    namespace: String,
     /// Timeout of one attempt.
     attempt_timeout: Duration,
     /// Time after which a call is no longer retried.
@@ -46,7 +48,8 @@ impl Api {
             endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy()
         };
         let nodes = addresses.iter().map(connect).collect();
-        Self { nodes, attempt_timeout: Duration::from_secs(5), call_timeout: Duration::from_secs(60) }
+        let namespace = NAMESPACE.to_string();
+        Self { nodes, namespace, attempt_timeout: Duration::from_secs(5), call_timeout: Duration::from_secs(60) }
     }
 
     /// Creates one client per node. Each tries its own node first.
@@ -62,6 +65,11 @@ impl Api {
     /// Sets the timeout of each attempt, and the time after which a call is no longer retried.
     pub fn with_timeouts(self, attempt_timeout: Duration, call_timeout: Duration) -> Self {
         Self { attempt_timeout, call_timeout, ..self }
+    }
+
+    /// Sets the namespace of the requests that the client builds. Requests that are passed to it keep their own.
+    pub fn in_namespace(self, namespace: &str) -> Self {
+        Self { namespace: namespace.to_string(), ..self }
     }
 
     /// Sends `request`, and resends it unchanged to the next node after each transient failure.
@@ -95,12 +103,12 @@ impl Api {
         Err(Status::unavailable("no node addresses were given"))
     }
 
-    /// Returns the id of [`NAMESPACE`].
+    /// Returns the id of the client's namespace.
     ///
     /// # Errors
     /// See [`Api::call`].
     pub async fn namespace_id(&self) -> Result<String, Status> {
-        let request = DescribeNamespaceRequest { namespace: NAMESPACE.to_string(), ..Default::default() };
+        let request = DescribeNamespaceRequest { namespace: self.namespace.clone(), ..Default::default() };
         let response =
             self.call(request, |mut client, request| async move { client.describe_namespace(request).await });
         Ok(response.await?.namespace_info.unwrap_or_default().id)
@@ -118,7 +126,8 @@ impl Api {
         input: &impl Serialize,
         request_id: &str,
     ) -> Result<String, Status> {
-        self.start_with(start_request(workflow_id, workflow_type, queue, input, request_id)).await
+        let request = start_request(workflow_id, workflow_type, queue, input, request_id);
+        self.start_with(StartWorkflowExecutionRequest { namespace: self.namespace.clone(), ..request }).await
     }
 
     /// Starts a workflow on an unpolled task queue with a run timeout of `time`, and returns its run id.
@@ -128,7 +137,8 @@ impl Api {
     pub async fn start_with_run_timeout(&self, workflow_id: &str, time: Duration) -> Result<String, Status> {
         let time = prost_types::Duration::try_from(time).expect("timeout fits a protobuf duration");
         let request = start_request(workflow_id, "W", "unpolled", &(), workflow_id);
-        self.start_with(StartWorkflowExecutionRequest { workflow_run_timeout: Some(time), ..request }).await
+        let namespace = self.namespace.clone();
+        self.start_with(StartWorkflowExecutionRequest { namespace, workflow_run_timeout: Some(time), ..request }).await
     }
 
     /// Sends a start request, and returns the run id.
@@ -154,7 +164,7 @@ impl Api {
         request_id: &str,
     ) -> Result<(), Status> {
         let request = SignalWorkflowExecutionRequest {
-            namespace: NAMESPACE.to_string(),
+            namespace: self.namespace.clone(),
             workflow_execution: Some(execution(workflow_id, "")),
             signal_name: signal.to_string(),
             input: Some(payloads(input)),
@@ -174,7 +184,7 @@ impl Api {
     /// See [`Api::call`].
     pub async fn describe(&self, workflow_id: &str) -> Result<WorkflowExecutionInfo, Status> {
         let request = DescribeWorkflowExecutionRequest {
-            namespace: NAMESPACE.to_string(),
+            namespace: self.namespace.clone(),
             execution: Some(execution(workflow_id, "")),
         };
         let describe = |mut client: WorkflowServiceClient<Channel>, request| async move {
@@ -191,7 +201,7 @@ impl Api {
         let mut events = Vec::new();
         let mut token = Bytes::new();
         loop {
-            let request = history_request(workflow_id, run_id, token, false);
+            let request = history_request(&self.namespace, workflow_id, run_id, token, false);
             let page = self.call(request, get_history).await?;
             events.extend(page.history.unwrap_or_default().events);
             token = page.next_page_token;
@@ -209,7 +219,8 @@ impl Api {
         let end = Instant::now() + self.call_timeout;
         let mut token = Bytes::new();
         loop {
-            let page = self.call(history_request(workflow_id, run_id, token, true), get_history).await?;
+            let page =
+                self.call(history_request(&self.namespace, workflow_id, run_id, token, true), get_history).await?;
             token = page.next_page_token;
             if let Some(event) = page.history.unwrap_or_default().events.pop() {
                 return Ok(event);
@@ -225,7 +236,7 @@ impl Api {
     /// # Errors
     /// See [`Api::call`].
     pub async fn count(&self, query: &str) -> Result<i64, Status> {
-        let request = CountWorkflowExecutionsRequest { namespace: NAMESPACE.to_string(), query: query.to_string() };
+        let request = CountWorkflowExecutionsRequest { namespace: self.namespace.clone(), query: query.to_string() };
         let count = |mut client: WorkflowServiceClient<Channel>, request| async move {
             client.count_workflow_executions(request).await
         };
@@ -241,7 +252,7 @@ impl Api {
         let mut token = Bytes::new();
         loop {
             let request = ListWorkflowExecutionsRequest {
-                namespace: NAMESPACE.to_string(),
+                namespace: self.namespace.clone(),
                 query: query.to_string(),
                 next_page_token: token,
                 ..Default::default()
@@ -347,6 +358,7 @@ async fn get_history(
 }
 
 fn history_request(
+    namespace: &str,
     workflow_id: &str,
     run_id: &str,
     token: Bytes,
@@ -357,7 +369,7 @@ fn history_request(
         false => HistoryEventFilterType::AllEvent,
     };
     GetWorkflowExecutionHistoryRequest {
-        namespace: NAMESPACE.to_string(),
+        namespace: namespace.to_string(),
         execution: Some(execution(workflow_id, run_id)),
         next_page_token: token,
         wait_new_event: wait_for_close,

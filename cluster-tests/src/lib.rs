@@ -2,7 +2,8 @@
 //!
 //! Start with [`Cluster`]. [`api`] and [`worker`] call it; [`load`], [`probe`] and [`flood`] generate verified load;
 //! [`network`], [`disk`], [`limits`], [`preload`] and [`relay`] inject faults.
-//! [`ObjectStore`] holds archives and backups.
+//! [`ObjectStore`] holds archives and backups. A test that injects no fault and needs no flags uses
+//! [`SharedCluster`].
 //!
 //! # Contract
 //! Tests wait for conditions with a timeout ([`until`]) instead of sleeping. Dropping a cluster kills its processes
@@ -36,10 +37,12 @@ mod replicas;
 pub mod restore;
 pub mod scrape;
 pub mod secure;
+pub mod shared;
 pub mod wait;
 pub mod worker;
 
 pub use cluster::Cluster;
 pub use node::Node;
 pub use object_store::ObjectStore;
+pub use shared::SharedCluster;
 pub use wait::{until, within};

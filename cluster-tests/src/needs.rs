@@ -13,11 +13,16 @@ use std::process::Command;
 /// nextest. Otherwise nothing is checked.
 #[track_caller]
 pub fn assert_declared(need: &str) {
+    assert_name_has(&format!("needs_{need}"), &format!("add `needs({need})` to"));
+}
+
+/// Panics with `remedy` if the name of the running test is known and lacks `segment`.
+#[track_caller]
+pub(crate) fn assert_name_has(segment: &str, remedy: &str) {
     let mut names = std::env::args().filter(|argument| argument.contains("::tier_"));
     let (Some(name), None) = (names.next(), names.next()) else { return };
     if std::env::args().any(|argument| argument == "--exact") {
-        let is_declared = name.split("::").any(|segment| segment.strip_prefix("needs_") == Some(need));
-        assert!(is_declared, "add `{need}` to `needs(…)` in the `#[tier]` of {name}");
+        assert!(name.split("::").any(|present| present == segment), "{remedy} the `#[tier]` of {name}");
     }
 }
 

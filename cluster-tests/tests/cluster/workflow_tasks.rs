@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use bristlecone_cluster_tests::Cluster;
-use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::program::Program;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::{Cluster, SharedCluster};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::taskqueue::v1::{StickyExecutionAttributes, TaskQueue};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -52,15 +51,15 @@ async fn with_durable_starts_local_activities_run_once_across_a_crash() {
     assert_eq!(program.ask("release").await, "[]");
 }
 
-#[tier(ci)]
+#[tier(ci, shared)]
 async fn a_sticky_queue_that_was_never_polled_keeps_a_task_only_just_after_a_completion() {
-    let cluster = Cluster::start("unpolled-sticky", 1).await;
-    let api = patient(&Api::new(&cluster.addresses()));
+    let cluster = SharedCluster::with_namespace("unpolled-sticky").await;
+    let (api, namespace) = (patient(&cluster.api()), cluster.namespace.as_str());
     let sticky =
         |id: &str| Some(TaskQueue { name: id.into(), kind: TaskQueueKind::Sticky.into(), normal_name: "q".into() });
     for (id, idle_seconds) in [("gone", 11), ("new", 0)] {
-        start(&api, NAMESPACE, id, "q").await.expect("started");
-        let token = poll_workflow(&api, NAMESPACE, "q").await.task_token;
+        start(&api, namespace, id, "q").await.expect("started");
+        let token = poll_workflow(&api, namespace, "q").await.task_token;
         let attributes = StickyExecutionAttributes { worker_task_queue: sticky(id), schedule_to_start_timeout: hour() };
         call!(
             api,
@@ -73,12 +72,12 @@ async fn a_sticky_queue_that_was_never_polled_keeps_a_task_only_just_after_a_com
     for id in ["new", "gone"] {
         api.signal(id, "s", &(), id).await.expect("signaled");
     }
-    let moved = poll_workflow(&api, NAMESPACE, "q").await;
+    let moved = poll_workflow(&api, namespace, "q").await;
     assert_eq!(moved.workflow_execution.unwrap_or_default().workflow_id, "gone");
     let kept = call!(
         api,
         poll_workflow_task_queue,
-        PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: sticky("new") }
+        PollWorkflowTaskQueueRequest { namespace: namespace.into(), task_queue: sticky("new") }
     );
     assert_eq!(kept.expect("polled").workflow_execution.unwrap_or_default().workflow_id, "new");
 }
