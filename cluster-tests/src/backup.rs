@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::cluster::RECOVERY_TIMEOUT;
 use crate::node::server_binary;
 use crate::object_store::ObjectStore;
+use crate::wait::until_costly;
 use crate::{Cluster, Node, until};
 
 /// Node flags for frequent restore points.
@@ -97,7 +98,7 @@ pub fn status(cluster: &Cluster) -> anyhow::Result<Value> {
 
 /// Waits until the output of `backup status` satisfies `condition`, and returns it.
 pub async fn wait_status(cluster: &Cluster, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    until(what, RECOVERY_TIMEOUT, || async {
+    until_costly(what, RECOVERY_TIMEOUT, || async {
         let status = status(cluster)?;
         ensure!(condition(&status), "{status:#}");
         Ok(status)

@@ -21,7 +21,7 @@ use crate::needs;
 use crate::network::Network;
 use crate::node::{Location, Node, StartMode, free_port, server_binary};
 use crate::secure::{self, Certs, TlsClient};
-use crate::wait::until;
+use crate::wait::{until, until_costly};
 
 /// How long a cluster may take to become healthy after any fault.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -303,7 +303,7 @@ impl Cluster {
     pub async fn wait_healthy(&mut self) {
         let running: Vec<String> = self.running_nodes().map(|node| node.location.api.clone()).collect();
         self.assert_no_node_exited();
-        until("a healthy cluster", RECOVERY_TIMEOUT + STALL_COOLDOWN, || self.check_health(&running)).await;
+        until_costly("a healthy cluster", RECOVERY_TIMEOUT + STALL_COOLDOWN, || self.check_health(&running)).await;
     }
 
     async fn check_health(&self, running: &[String]) -> anyhow::Result<()> {

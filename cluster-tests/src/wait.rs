@@ -7,12 +7,33 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const COSTLY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Retries `attempt` until it succeeds, and returns its value.
 ///
 /// # Panics
 /// Panics with the last error if no attempt succeeds within `time`.
-pub async fn until<T, E, F, W>(what: &str, time: Duration, mut attempt: F) -> T
+pub async fn until<T, E, F, W>(what: &str, time: Duration, attempt: F) -> T
+where
+    E: Debug,
+    F: FnMut() -> W,
+    W: Future<Output = Result<T, E>>,
+{
+    poll(POLL_INTERVAL, what, time, attempt).await
+}
+
+/// Like [`until`], for an attempt that starts a process or calls every node. It retries less often, to leave the CPU
+/// to the nodes, so it can miss a condition that holds only briefly.
+pub async fn until_costly<T, E, F, W>(what: &str, time: Duration, attempt: F) -> T
+where
+    E: Debug,
+    F: FnMut() -> W,
+    W: Future<Output = Result<T, E>>,
+{
+    poll(COSTLY_POLL_INTERVAL, what, time, attempt).await
+}
+
+async fn poll<T, E, F, W>(interval: Duration, what: &str, time: Duration, mut attempt: F) -> T
 where
     E: Debug,
     F: FnMut() -> W,
@@ -25,7 +46,7 @@ where
             Err(error) => error,
         };
         assert!(Instant::now() < end, "timed out after {time:?} waiting for {what}: {error:?}");
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(interval).await;
     }
 }
 

@@ -63,6 +63,7 @@ use std::process::Output;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::admin::ClusterStatusResponse;
 
@@ -91,7 +92,7 @@ async fn wait_cli_success(cluster: &Cluster, number: usize, arguments: &[&str]) 
 
 /// Repeats `run` until it succeeds and prints `expected`, and returns its output.
 async fn wait_output(run: impl Fn() -> Output, what: &str, expected: &str) -> Output {
-    until(what, RECOVERY_TIMEOUT, || async {
+    until_costly(what, RECOVERY_TIMEOUT, || async {
         let output = run();
         if output.status.success() && stdout(&output).contains(expected) { Ok(output) } else { Err(output) }
     })
@@ -101,7 +102,7 @@ async fn wait_output(run: impl Fn() -> Output, what: &str, expected: &str) -> Ou
 /// Retries a `bristlecone cluster` command until it has taken effect. An attempt that fails during an election may
 /// still take effect, after which the next one fails with `repeated`.
 async fn wait_cli_done(cluster: &Cluster, number: usize, arguments: &[&str], repeated: &str) {
-    until(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
+    until_costly(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
         let output = cluster.cli(number, arguments);
         if output.status.success() || stderr(&output).contains(repeated) { Ok(()) } else { Err(output) }
     })
