@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// A hard limit. Most files should be far shorter, with one operation per file.
 const LINES_MAX: usize = 800;
@@ -234,8 +235,14 @@ fn source_of(package: &str) -> PathBuf {
     let entry = lock.split_once(&format!("name = \"{package}\"\nversion = \"")).expect("a locked package").1;
     let name = format!("{package}-{}", entry.split('"').next().unwrap_or_default());
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(std::env::home_dir()?.join(".cargo")));
-    let registries = fs::read_dir(home.expect("a home directory").join("registry/src")).expect("unpacked packages");
-    registries.flatten().map(|registry| registry.path().join(&name)).find(|path| path.is_dir()).expect("it is unpacked")
+    let registries = home.expect("a home directory").join("registry/src");
+    let find = || fs::read_dir(&registries).ok()?.flatten().map(|it| it.path().join(&name)).find(|path| path.is_dir());
+    find().unwrap_or_else(|| {
+        // Building this test downloads nothing, so the package is missing until the server has been built.
+        let fetched = Command::new(env!("CARGO")).args(["fetch", "--locked"]).current_dir(root()).status();
+        assert!(fetched.expect("run cargo").success(), "cannot download {name}");
+        find().expect("it is unpacked")
+    })
 }
 
 /// Checks that the build uses the patched crate in `raft/histogram`. If openraft starts to require a version that the
