@@ -120,9 +120,9 @@ def fill(page, results):
 
 def plot(results, field, label, path):
     figure = Figure(figsize=(10, 6), layout="constrained")
-    for row, load in zip(figure.subplots(2, len(METRICS)), ("noop", "steps:1")):
+    for row, load in zip(figure.subplots(2, len(METRICS)), ("noop", "steps:1"), strict=True):
         points = results.sweep(load, field)
-        for axes, (metric, title) in zip(row, METRICS.items()):
+        for axes, (metric, title) in zip(row, METRICS.items(), strict=True):
             for system in results.systems:
                 draw(axes, results, system, points, field, metric)
             axes.set(xscale="log", yscale="log", xlabel=label)
@@ -158,9 +158,8 @@ def setup(results):
     facts = results.setup
     peers = [f"{system} {facts[system.lower()]}" for system in ("Restate", "Temporal") if system in results.systems]
     rounds = len(results.values(OURS, SUMMARY[0], "per_second"))
-    return (
-        f"Measured with {', '.join([facts['build'], *peers])}, on {facts['cores']} cores ({facts['cpu']}). "
-        + ("Each figure is from one run." if rounds == 1 else f"Each figure is the median of {rounds} runs.")
+    return f"Measured with {', '.join([facts['build'], *peers])}, on {facts['cores']} cores ({facts['cpu']}). " + (
+        "Each figure is from one run." if rounds == 1 else f"Each figure is the median of {rounds} runs."
     )
 
 

@@ -5,9 +5,9 @@ Environment variables:
 - BRISTLECONE_CONSOLE_ASSETS: if set, the browser gets /assets/ from the working tree, so edits need no rebuild.
 """
 
+import contextlib
 import os
 import shutil
-import tempfile
 from pathlib import Path
 from urllib.parse import urlparse
 
@@ -15,8 +15,8 @@ import pytest
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import expect, sync_playwright
 
-from harness import NODES, ROOT, TIMEOUT, BlockingClient, Cluster, eventually
-from visitor import DevServer
+from harness import ROOT, TIMEOUT, BlockingClient, Cluster, eventually
+from visitor import ConsoleServer
 
 ASSETS = ROOT / "src" / "api" / "console" / "assets"
 # In order of preference. The headless shell needs less than half the CPU time of the whole browser.
@@ -34,14 +34,8 @@ def pytest_collection_modifyitems(items):
 @pytest.fixture(scope="session")
 def cluster():
     """A `harness.Cluster`."""
-    with tempfile.TemporaryDirectory(prefix="console-") as directory:
-        cluster = Cluster(Path(directory))
-        try:
-            cluster.start_all()
-            yield cluster
-        finally:
-            for n in NODES:
-                cluster.kill(n)
+    with Cluster() as cluster:
+        yield cluster
 
 
 @pytest.fixture(autouse=True)
@@ -62,26 +56,10 @@ def client(cluster):
 
 
 @pytest.fixture
-def processes():
-    """A list of processes that are killed after the test."""
-    started = []
-    yield started
-    for process in started:
-        process.kill()
-        process.wait()
-
-
-@pytest.fixture
-def dev_server(tmp_path, processes):
-    """`dev_server(*flags, certs=None)` starts a `visitor.DevServer`, and waits until it serves."""
-
-    def start(*flags, **options):
-        server = DevServer(tmp_path, *flags, **options)
-        processes.append(server.process)
-        server.wait()
-        return server
-
-    return start
+def dev_server(tmp_path):
+    """`dev_server(*flags, certs=None)` starts a `visitor.ConsoleServer`, and waits until it serves."""
+    with contextlib.ExitStack() as stack:
+        yield lambda *flags, **options: stack.enter_context(ConsoleServer(*flags, directory=tmp_path, **options))
 
 
 @pytest.fixture(scope="session")

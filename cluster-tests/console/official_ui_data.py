@@ -17,13 +17,21 @@ from temporalio.api.enums.v1 import ArchivalState, IndexedValueType
 from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest, CreateNexusEndpointRequest
 from temporalio.api.workflowservice import v1 as api
 from temporalio.client import Client, Schedule, ScheduleActionStartWorkflow, ScheduleIntervalSpec, ScheduleSpec
-from temporalio.common import RetryPolicy, SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
-from temporalio.common import VersioningBehavior, WorkerDeploymentVersion
+from temporalio.common import (
+    RetryPolicy,
+    SearchAttributeKey,
+    SearchAttributePair,
+    TypedSearchAttributes,
+    VersioningBehavior,
+    WorkerDeploymentVersion,
+)
 from temporalio.envconfig import ClientConfig
 from temporalio.exceptions import ApplicationError
 from temporalio.runtime import Runtime, TelemetryConfig
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker, WorkerDeploymentConfig
+
+from harness import until
 
 QUEUE = "orders"
 ENDPOINT = "warehouse"
@@ -115,18 +123,6 @@ async def create(call):
     except RPCError as error:
         if error.status != RPCStatusCode.ALREADY_EXISTS:
             raise
-
-
-async def until(condition):
-    """Returns the first true result of an async function. An error means that something does not exist yet."""
-    async with asyncio.timeout(120):
-        while True:
-            try:
-                if result := await condition():
-                    return result
-            except RPCError as error:
-                print(f"waiting: {error}", file=sys.stderr)
-            await asyncio.sleep(0.2)
 
 
 async def register(client):

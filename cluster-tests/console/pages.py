@@ -16,7 +16,9 @@ def start_workflow(cluster, namespace, workflow_id, kind="Order", queue="orders"
 
 
 def payload(value):
-    encode = lambda text: base64.b64encode(text.encode()).decode()
+    def encode(text):
+        return base64.b64encode(text.encode()).decode()
+
     return {"metadata": {"encoding": encode("json/plain")}, "data": encode(json.dumps(value))}
 
 

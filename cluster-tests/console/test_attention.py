@@ -3,7 +3,6 @@
 import asyncio
 import base64
 import json
-import os
 import re
 import threading
 import time
@@ -20,11 +19,11 @@ from temporalio.api.workflowservice import v1 as api
 from temporalio.client import Client
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from harness import RpcError, eventually, unique
+from harness import IS_FULL, RpcError, eventually, unique
 from pages import assert_fits, button, go_to, heading, link, refresh, region, rows, search, start_workflow, submit
 
 HOUR = timedelta(hours=1)
-RUNS = 10_000 if os.environ.get("BRISTLECONE_FULL") else 150
+RUNS = 10_000 if IS_FULL else 150
 # The namespaces in which `charge` fails.
 outages = set()
 
@@ -106,7 +105,10 @@ def wait_for_count(cluster, namespace, query, expected):
 def groups(cluster, namespace, condition=""):
     query = f"{condition} GROUP BY BristleconeStuck"
     counted = cluster.rpc("CountWorkflowExecutions", namespace=namespace, query=query)
-    name = lambda group: json.loads(base64.b64decode(group["groupValues"][0]["data"]))
+
+    def name(group):
+        return json.loads(base64.b64decode(group["groupValues"][0]["data"]))
+
     return {name(group): int(group["count"]) for group in counted.get("groups", [])}
 
 
@@ -146,11 +148,16 @@ def test_fifty_runs_stuck_for_three_reasons_are_found_and_fixed(cluster, client,
     start_orders(client, namespace, "declined", 18, "charge")
     start_orders(client, namespace, "lost", 12, "ship", "shiping")
     for done in range((RUNS - 61) % 500, RUNS - 60, 500):
-        eventually(lambda: count(cluster, namespace, "ExecutionStatus = 'Completed'") >= done, "the healthy runs")
+        eventually(
+            lambda done=done: count(cluster, namespace, "ExecutionStatus = 'Completed'") >= done, "the healthy runs"
+        )
     wait_for_count(cluster, namespace, "BristleconeStuck IS NOT NULL", 38)
     wait_for_count(cluster, namespace, "BristleconeWaitingFor = 'Activity:shiping'", 12)
     polling = {"namespace": namespace, "execution": {"workflowId": "polling-0"}}
-    pending = lambda: cluster.rpc("DescribeWorkflowExecution", **polling).get("pendingActivities", [])
+
+    def pending():
+        return cluster.rpc("DescribeWorkflowExecution", **polling).get("pendingActivities", [])
+
     eventually(lambda: any(each["attempt"] > 3 for each in pending()), "three benign failures")
     assert groups(cluster, namespace) == {"ActivityFailing:charge": 18, "WorkflowTaskNondeterministic:Order": 20}
     assert groups(cluster, namespace, "WorkflowId = 'declined-3'") == {"ActivityFailing:charge": 1}
@@ -308,7 +315,10 @@ def test_failing_schedules_are_listed_and_marked(cluster, page, screenshot):
     patch("cautious", triggerImmediately={})
     create("skipping")
     patch("skipping", triggerImmediately={})
-    info = lambda: cluster.rpc("DescribeSchedule", namespace=namespace, scheduleId="skipping")["info"]
+
+    def info():
+        return cluster.rpc("DescribeSchedule", namespace=namespace, scheduleId="skipping")["info"]
+
     eventually(lambda: info().get("runningWorkflows"), "a run")
     backfill("skipping", "SKIP")
     eventually(lambda: stuck() == ["cautious", "failing", "rejected", "skipping"], "the failing schedules")
@@ -437,7 +447,7 @@ def test_a_closed_run_has_a_group_while_its_callback_fails(cluster, page, screen
         server.shutdown()
 
 
-@pytest.mark.full
+@pytest.mark.long(rotates=False)
 @pytest.mark.timeout(7200)
 def test_the_page_loads_in_a_second_among_a_million_runs(cluster, page):
     namespace = cluster.create_namespace("large")

@@ -8,12 +8,11 @@ import re
 import signal
 import subprocess
 import threading
-import time
 
 import pytest
 from playwright.sync_api import expect
 
-from harness import PROGRAM, TIMEOUT, RpcError, eventually, unique
+from harness import PROGRAM, TIMEOUT, Process, RpcError, eventually, unique
 
 HOSTILE = '<img src=x onerror="alert(1)">'
 NONZERO = r"(0\.0*)?[1-9]"
@@ -55,7 +54,7 @@ def test_charts_show_the_load(page, cluster, screenshot):
 def test_shows_zones_splits_and_moves_among_a_hundred_shards(page, cluster, screenshot):
     status = healthy_status(cluster)
     ids = [node["nodeId"] for node in status["overview"]["nodes"]]
-    for member, zone in zip(status["members"], "abc"):
+    for member, zone in zip(status["members"], "abc", strict=False):
         member["locality"] = {"region": "west", "zone": zone}
     status["cluster"]["placement"] = {"preferredRegion": "west"}
     status["survives"] = "any one zone"
@@ -73,7 +72,7 @@ def test_shows_zones_splits_and_moves_among_a_hundred_shards(page, cluster, scre
     screenshot("cluster-zones")
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_many_shards_and_hostile_names(page, cluster, screenshot):
     status = healthy_status(cluster)
     ids = [node["nodeId"] for node in status["overview"]["nodes"]]
@@ -229,22 +228,20 @@ def load(cluster):
         thread.join()
 
 
-@contextlib.contextmanager
 def watch(cluster, n, *arguments, key=None, **options):
     """Runs `cluster status --watch` with the address of only one node."""
     command = [PROGRAM, "cluster", "status", "--watch", "--interval=200ms", f"--address={cluster.address(n)}"]
     command += [f"--tls-ca-path={cluster.certs / 'ca.crt'}", *arguments]
     environment = {"TERM": "xterm", "TEMPORAL_API_KEY": key or cluster.admin_key}
-    with subprocess.Popen(command, env=environment, text=True, **{"stdout": subprocess.PIPE} | options) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+    return Process(command, env=environment, text=True, **{"stdout": subprocess.PIPE} | options)
 
 
 def next_document(process, matches):
     """Returns the next line of JSON output that `matches`. Every line on the way must be a document."""
-    deadline = time.monotonic() + TIMEOUT
-    while not matches(document := json.loads(process.stdout.readline())):
-        assert time.monotonic() < deadline, document
-    return document
+
+    def matching_document():
+        document = json.loads(process.stdout.readline())
+        assert matches(document), document
+        return document
+
+    return eventually(matching_document, "a matching document", interval=0)

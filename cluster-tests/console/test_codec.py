@@ -188,7 +188,10 @@ async def fail_tasks(server, attempts):
 def test_encoded_failures_of_a_stuck_run_and_of_a_query_are_decoded(open_page, dev_server, codec):
     codec.needs = ("Cookie", None)
     server = dev_server(f"--ui-codec-endpoint={codec.url}")
-    work = lambda attempts: threading.Thread(target=asyncio.run, args=[fail_tasks(server, attempts)], daemon=True)
+
+    def work(attempts):
+        return threading.Thread(target=asyncio.run, args=[fail_tasks(server, attempts)], daemon=True)
+
     start_workflow(server.visitor(), "default", "stuck")
     work(3).start()
     page = open_page(url=server.url)
@@ -214,7 +217,7 @@ def test_a_token_is_sent_but_never_a_key(open_page, secured, codec):
     expect(region(page, "Input")).to_contain_text("hush")
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_the_session_is_not_given_away_with_cookies(open_page, secured, codec):
     server = secured(f"--ui-codec-endpoint={codec.url}", "--ui-codec-auth=cookies")
     page = open_page(server.token, server.url.replace("127.0.0.1", "localhost"))
@@ -224,7 +227,7 @@ def test_the_session_is_not_given_away_with_cookies(open_page, secured, codec):
     assert page.request.get("/console/session").json()["codecToken"] is None
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_a_redirect_is_not_followed(open_page, dev_server, codec):
     codec.needs = ("Cookie", None)
     server = dev_server(f"--ui-codec-endpoint={codec.url}/moved")

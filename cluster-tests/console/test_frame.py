@@ -136,7 +136,7 @@ def test_the_keyboard_reaches_everything_and_settings_are_remembered(cluster, op
     assert page.url.endswith("/schedules")
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_the_switcher_searches_thousands_of_namespaces(page):
     def list_namespaces(route):
         start = int(route.request.post_data_json.get("nextPageToken", 0))
@@ -209,7 +209,7 @@ def test_works_below_a_public_path_without_a_sign_in_and_with_a_codec_server(ope
     expect(page.get_by_text("binary/secret").first).to_be_visible()
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.kills_nodes
 def test_the_banner_reports_a_dead_node_and_a_lost_quorum(cluster, open_page, screenshot):
     name = unique("outage")

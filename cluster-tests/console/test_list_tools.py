@@ -68,7 +68,7 @@ def test_a_built_filter_is_sorted_by_a_custom_column_and_saved(cluster, page, sc
     expect(rows(page)).to_have_text([re.compile("none")])
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_workers_are_listed_with_their_sdk_and_slots(cluster, client, page, screenshot):
     namespace, queue = cluster.create_namespace("fleet"), unique("mail")
     page.goto(f"/namespaces/{namespace}/workflows")

@@ -3,11 +3,9 @@
 BRISTLECONE_WEB_UI names the directory of the UI's server, which `need_web_ui` in scripts/lib.sh builds.
 """
 
-import contextlib
 import json
 import os
 import re
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -16,9 +14,9 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import expect
 
-from harness import TIMEOUT, eventually, free_ports
+from harness import ROOT, TIMEOUT, Process, eventually, free_port, is_listening
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.long(rotates=False)
 
 NAMESPACE = "official-ui"
 HOME = f"/namespaces/{NAMESPACE}"
@@ -154,22 +152,13 @@ class Visitor:
             self.errors.append(f"{response.status} for {response.request.method} {response.url}")
 
 
-@contextlib.contextmanager
-def running(command, environment, **options):
-    with subprocess.Popen(command, env=os.environ | environment, **options) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
 @pytest.fixture(scope="module")
 def ui_url(cluster, tmp_path_factory):
     """Runs the UI's server as docs/operate/console-access.md describes."""
     source, root = Path(os.environ["BRISTLECONE_WEB_UI"]), tmp_path_factory.mktemp("ui")
     (root / "config").mkdir()
     (root / "config/docker.yaml").write_text((source / "config/docker.yaml").read_text() + "host: 127.0.0.1\n")
-    port = next(free_ports())
+    port = free_port()
     environment = {
         "TEMPORAL_ADDRESS": cluster.address(),
         "TEMPORAL_UI_PORT": str(port),
@@ -179,27 +168,18 @@ def ui_url(cluster, tmp_path_factory):
         "TEMPORAL_TLS_SERVER_NAME": "localhost",
         "TEMPORAL_TLS_ENABLE_HOST_VERIFICATION": "true",
     }
-
-    def is_listening():
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
     command = [source / "server", "--root", root, "--env", "docker", "start"]
-    with running(command, environment, stdout=subprocess.DEVNULL):
-        eventually(is_listening, "the UI's server")
+    with Process(command, root / "ui.log", env=os.environ | environment) as server:
+        server.wait_until(lambda: is_listening(port), "the UI's server")
         yield f"http://127.0.0.1:{port}"
 
 
 @pytest.fixture(scope="module")
 def places(cluster):
     """Fills the namespace and runs its workers. Returns the UI's path of each workflow id, and of the other things."""
-    environment = {
-        "TEMPORAL_ADDRESS": cluster.address(),
-        "TEMPORAL_API_KEY": cluster.admin_key,
-        "TEMPORAL_TLS_SERVER_CA_CERT_PATH": str(cluster.certs / "ca.crt"),
-    }
+    environment = os.environ | cluster.variables(1) | {"PYTHONPATH": str(ROOT / "cluster-tests")}
     command = [sys.executable, Path(__file__).with_name("official_ui_data.py"), NAMESPACE]
-    with running(command, environment, stdout=subprocess.PIPE) as program:
+    with Process(command, env=environment, stdout=subprocess.PIPE) as program:
         ids = json.loads(program.stdout.readline())
         yield {id: f"{HOME}/workflows/{quote(id, safe='')}/{run}" for id, run in ids["runs"].items()} | {
             "activity": f"{HOME}/activities/hello/{ids['activity']}",

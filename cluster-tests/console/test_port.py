@@ -2,21 +2,14 @@
 
 import os
 import re
-import shutil
 import socket
 import subprocess
-from pathlib import Path
 from urllib.parse import parse_qs, quote, urlencode, urljoin, urlsplit
 
 import pytest
 
-from harness import NODES, PROGRAM, ROOT, TARGET, eventually, free_ports, unique
+from harness import NODES, PROGRAM, OidcProvider, Process, eventually, free_port, is_listening, unique
 from visitor import SCRIPT_HEADERS, Visitor, settled
-
-# Where `npm install` has run for cluster-tests/sdk/oidc.
-OIDC_DIR = Path(os.environ.get("BRISTLECONE_OIDC_DIR", TARGET / "tools" / "oidc"))
-# It has characters that a client must escape.
-CLIENT_SECRET = "a+b:c/d%e"
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +38,7 @@ def test_serves_only_its_own_files_with_security_headers(dev_server):
         assert visitor.get(f"/a/ui/assets/{path}").status == 404, path
 
     paths = ("console/session", "api/v1/namespaces/default", "console/x")
-    data = [settled(lambda: visitor.get(f"/a/ui/{path}")) for path in paths]
+    data = [settled(lambda path=path: visitor.get(f"/a/ui/{path}")) for path in paths]
     data.append(visitor.get("/assets/app.js"))
     assert [reply.status for reply in data] == [200, 200, 404, 404]
     assert {reply.headers["Cache-Control"] for reply in data} == {"no-store"}
@@ -86,7 +79,7 @@ def test_rejects_requests_that_another_site_could_send(dev_server):
 
 
 def test_the_default_port_yields_but_a_chosen_one_does_not(dev_server):
-    port = next(free_ports())
+    port = free_port()
     with socket.create_server(("127.0.0.1", port + 1000)):
         server = dev_server(f"--port={port}")
         assert f"(port {port + 1000} is in use)" in server.output()
@@ -95,12 +88,13 @@ def test_the_default_port_yields_but_a_chosen_one_does_not(dev_server):
             dev_server(f"--ui-port={port + 1000}")
 
 
-def test_a_node_without_a_cluster_says_so(tmp_path, processes):
-    port = next(free_ports())
+def test_a_node_without_a_cluster_says_so(tmp_path, request):
+    port = free_port()
     command = [PROGRAM, "start", f"--data-dir={tmp_path}/data", "--listen=127.0.0.1:0"]
     environment = os.environ | {"BRISTLECONE_UI_PORT": str(port)}
-    processes.append(subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL))
-    eventually(lambda: is_listening(port), "the port")
+    node = Process(command, tmp_path / "node.log", env=environment)
+    request.addfinalizer(node.close)
+    node.wait_until(lambda: is_listening(port), "the port")
     visitor = Visitor(f"http://127.0.0.1:{port}")
     eventually(lambda: "belongs to no cluster yet" in visitor.get("/cluster").text, "the reason")
     assert visitor.get("/cluster").headers["Refresh"]
@@ -157,7 +151,12 @@ def test_failed_sign_ins_are_limited_and_audited(dev_server, certs):
     assert user.rpc("DrainNode", nodeId="99").status == 404
     eventually(lambda: re.search('outcome="denied".*the credential is empty', server.output()), "the audit record")
     for outcome, method in [("ok", "SignIn"), ("failed", "DrainNode")]:
-        eventually(lambda: re.search(f'outcome="{outcome}".*method="{method}"', server.output()), "the audit record")
+        eventually(
+            lambda outcome=outcome, method=method: re.search(
+                f'outcome="{outcome}".*method="{method}"', server.output()
+            ),
+            "the audit record",
+        )
     assert "guessed-secret" not in server.output() and server.admin_key not in server.output()
 
 
@@ -190,17 +189,15 @@ def test_roles_and_revocation_apply_on_every_node(cluster):
         assert "was revoked" in visitor.session()["reason"]
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.kills_nodes
 def test_without_a_quorum_an_api_key_reads_only_the_cluster_status(cluster):
     key = cluster.create_key("on-call", "read")
     earlier, later = Visitor(cluster.url(3), cluster.certs), Visitor(cluster.url(3), cluster.certs)
     earlier.sign_in(key)
     # A node replays only the entries that it knows to be committed. A graceful stop saves all that it has applied.
-    cluster.processes[3].terminate()
-    cluster.processes[3].wait()
-    for n in NODES:
-        cluster.kill(n)
+    cluster.stop(3)
+    cluster.kill_all()
     # After a restart, the node has never confirmed its copy of the keys.
     cluster.start(3)
     eventually(lambda: is_listening(cluster.ports[3]["ui"]), "the port")
@@ -211,12 +208,17 @@ def test_without_a_quorum_an_api_key_reads_only_the_cluster_status(cluster):
     assert (reply.status, "cannot confirm" in reply.text) == (503, True)
 
 
-def test_single_sign_on_with_a_real_provider(dev_server, certs, tmp_path, processes):
+def test_single_sign_on_with_a_real_provider(dev_server, certs, tmp_path, request):
     server = dev_server("--ui-public-path=/ui", certs=certs)
     assert server.visitor().get("/console/sso").status == 404
     callback = f"{server.url}/console/sso/callback"
-    issuer = start_provider(callback, certs, tmp_path, processes)
-    (tmp_path / "secret").write_text(f"{CLIENT_SECRET}\n")
+    provider = OidcProvider(tmp_path, certs, callback)
+    request.addfinalizer(provider.close)
+    issuer = provider.wait_until_listening().issuer
+    (tmp_path / "secret").write_text(f"{provider.CLIENT_SECRET}\n")
+
+    def location():
+        return server.visitor().get("/console/sso").headers.get("Location", "")
 
     def configure(scope, settings):
         server.configure(
@@ -224,7 +226,6 @@ def test_single_sign_on_with_a_real_provider(dev_server, certs, tmp_path, proces
             f"[jwt.console]\nclient-id = 'console'\nclient-secret-file = 'secret'\nredirect-uri = '{callback}'\n"
             f"scopes = ['{scope}']\n{settings}"
         )
-        location = lambda: server.visitor().get("/console/sso").headers.get("Location", "")
         eventually(lambda: f"scope=openid+{scope}&" in location(), "the configuration")
 
     def authorize(visitor, user, page="/"):
@@ -271,21 +272,3 @@ def test_single_sign_on_with_a_real_provider(dev_server, certs, tmp_path, proces
     configure("id", "token = 'id'")
     assert visitor.get(authorize(visitor, "bob")).status == 303
     assert (visitor.session()["subject"], visitor.session()["permissions"]) == ("bob", ["default:read"])
-
-
-def start_provider(callback, certs, directory, processes):
-    """Runs cluster-tests/sdk/oidc/provider.mjs, and returns its issuer."""
-    assert (OIDC_DIR / "node_modules").is_dir(), f"the packages of cluster-tests/sdk/oidc are not in {OIDC_DIR}"
-    (directory / "node_modules").symlink_to(OIDC_DIR / "node_modules")
-    script = shutil.copy(ROOT / "cluster-tests" / "sdk" / "oidc" / "provider.mjs", directory)
-    port = next(free_ports())
-    environment = os.environ | {"OIDC_CLIENT_SECRET": CLIENT_SECRET, "OIDC_REDIRECT_URI": callback}
-    command = ["node", script, str(port), certs / "server.crt", certs / "server.key"]
-    processes.append(subprocess.Popen(command, env=environment))
-    eventually(lambda: is_listening(port), "the provider")
-    return f"https://127.0.0.1:{port}"
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0

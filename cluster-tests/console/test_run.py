@@ -299,7 +299,7 @@ def test_opens_an_archived_run(page, cluster, archiving, screenshot):
     screenshot("run-archived")
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.kills_nodes
 def test_stays_live_when_its_node_is_killed(open_page, cluster, client, queue):
     page = open_page(cluster.admin_key, cluster.url(2))

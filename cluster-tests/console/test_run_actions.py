@@ -60,7 +60,7 @@ def test_an_activity_is_retried_paused_reset_and_moved(page, reader_page, client
     assert client.run(handle.result()) == ["moved"]
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_a_standalone_activity_is_paused_and_moved(page, cluster, queue, screenshot):
     name = unique("standalone")
     echo = {"activityType": {"name": "echo"}, "taskQueue": {"name": name}, "input": {"payloads": [payload("back")]}}
@@ -78,7 +78,7 @@ def test_a_standalone_activity_is_paused_and_moved(page, cluster, queue, screens
     expect(region(page, "Result")).to_contain_text("back")
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_a_paused_run_is_unpaused(open_page, dev_server):
     server = dev_server("--dynamic-config-value=frontend.WorkflowPauseEnabled=true")
     start_workflow(server.visitor(), "default", "held")

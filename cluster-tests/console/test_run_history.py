@@ -60,7 +60,7 @@ def record(cluster, client, batches, input=None):
         return True
 
     for commands in batches:
-        eventually(lambda: complete(commands), "a workflow task")
+        eventually(lambda commands=commands: complete(commands), "a workflow task")
     return f"/namespaces/default/workflows/{name}/{run_id}"
 
 
@@ -77,7 +77,7 @@ def test_renders_only_the_rows_in_view(page, cluster, client):
     assert rows(page, "Events").count() < 100
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_reads_events_when_the_server_sends_raw_histories(open_page, dev_server):
     server = dev_server("--dynamic-config-value=frontend.sendRawWorkflowHistory=true")
     start = {"workflowId": "raw", "workflowType": {"name": "Raw"}, "taskQueue": {"name": "q"}, "requestId": "r"}
@@ -88,7 +88,7 @@ def test_reads_events_when_the_server_sends_raw_histories(open_page, dev_server)
     expect(page.get_by_text("The run has no activities")).to_be_visible()
 
 
-@pytest.mark.full
+@pytest.mark.long(rotates=False)
 def test_50_000_events_and_large_payloads(page, cluster, client):
     """Prints the measurements; run it with `-s`. The large markers push the first events out of the page's cache."""
     small = [[c for n in range(330) for c in [*timer(f"{batch}-{n}"), marker("step", n)]] for batch in range(51)]

@@ -163,7 +163,8 @@ def test_reasons(page):
     wrong = {
         name: reasons
         for (name, (_, *expected)), reasons in zip(CASES.items(), results, strict=True)
-        if len(reasons) != len(expected) or not all(part in reason for part, reason in zip(expected, reasons))
+        if len(reasons) != len(expected)
+        or not all(part in reason for part, reason in zip(expected, reasons, strict=True))
     }
     assert wrong == {}
 

@@ -14,7 +14,7 @@ HOSTILE_IDS = [
     "$..",
     "__proto__",
     "a/../b %2F %2e%2e 100% + ?c=d&e#f (g:1)/",
-    "<img src=x onerror=alert(1)> it's \"quoted\" \\ `x` ORDER BY -- y\ninvoice\u202egpj.exe",
+    '<img src=x onerror=alert(1)> it\'s "quoted" \\ `x` ORDER BY -- y\ninvoice\u202egpj.exe',
     "w" * 1000,
 ]
 

@@ -3,14 +3,12 @@
 import http.client
 import json
 import re
-import signal
 import ssl
-import subprocess
 from dataclasses import dataclass
 from http.cookies import SimpleCookie
 from urllib.parse import urlsplit
 
-from harness import PROGRAM, TIMEOUT, eventually
+from harness import TIMEOUT, DevServer, eventually
 
 SCRIPT_HEADERS = {"Content-Type": "application/json", "X-Bristlecone-Console": "1"}
 TRANSIENT_STATUSES = (429, 503, 504)
@@ -79,42 +77,9 @@ class Visitor:
         return self.get("/console/session", headers).json
 
 
-class DevServer:
-    """`start-dev` on a free API port. With `certs`, it has TLS and authorization. `url` is that of its console."""
-
-    def __init__(self, directory, *flags, certs=None):
-        self.certs, self.log = certs, directory / f"{id(self)}.log"
-        if certs:
-            self.admin_key = (certs / "admin-key").read_text().strip()
-            self.config = directory / "auth.toml"
-            self.config.touch()
-            flags += (f"--tls-dir={certs}", f"--auth-config={self.config}", f"--admin-key-file={certs}/admin-key")
-        if not any(flag.startswith("--port") for flag in flags):
-            flags += ("--port=0",)
-        with open(self.log, "wb") as log:
-            command = [PROGRAM, "start-dev", *flags]
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-
-    def wait(self):
-        def banner():
-            if self.process.poll() is not None:
-                raise RuntimeError(f"the server exited:\n{self.output()}")
-            return re.search(r"UI: +(\S+)", self.output())
-
-        self.url = eventually(banner, "the banner")[1]
-
-    def output(self):
-        return self.log.read_text()
-
+class ConsoleServer(DevServer):
     def visitor(self, **options):
         return Visitor(self.url, self.certs, **options)
-
-    def configure(self, text):
-        """Replaces the auth configuration. It takes effect a moment later."""
-        draft = self.config.with_suffix(".new")
-        draft.write_text(text)
-        draft.replace(self.config)
-        self.process.send_signal(signal.SIGHUP)
 
 
 def settled(send):

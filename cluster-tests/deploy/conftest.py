@@ -8,18 +8,24 @@ import pytest
 
 from containers import Image, Network
 from control_plane import ControlPlane, Namespace
+from harness import PROGRAM
 from nodes import Nodes
 from release import Release
-from support import DEPLOY, PROGRAM, run
+from support import DEPLOY, run
 
 namespace_numbers = itertools.count(1)
 
 
 def pytest_configure():
-    # The tests change mounts and network devices, and rely on the end of this process to end all others.
-    if os.getpid() != 1:
-        raise pytest.UsageError("these tests need their own namespaces: run `scripts/test deploy`")
     os.umask(0o022)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    # These tests change mounts and network devices, and rely on the end of this process to end all others.
+    marker = item.get_closest_marker("long")
+    if marker and not marker.kwargs.get("rotates", True) and os.getpid() != 1:
+        pytest.fail("this test needs its own namespaces: run `scripts/test --full deploy`", pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -8,7 +8,8 @@ import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from support import PROGRAM, run, until
+from harness import PROGRAM
+from support import eventually, run
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # This process's address on the bridge.
@@ -133,7 +134,7 @@ class Container:
 
     def wait(self):
         """Returns the exit code."""
-        until("the container has exited", lambda: not self.is_running())
+        eventually(lambda: not self.is_running(), "the container has exited")
         return self.process.returncode
 
     def kill(self):

@@ -9,7 +9,7 @@ import subprocess
 import urllib.error
 import urllib.request
 
-from support import CHART, run, until
+from support import CHART, eventually, run
 
 SERVER = "https://127.0.0.1:6443"
 ETCD = "http://127.0.0.1:2379"
@@ -49,7 +49,7 @@ class ControlPlane:
             f"--service-cluster-ip-range={SERVICE_SUBNET}",
             "--kubelet-preferred-address-types=InternalIP",
         )
-        until("the API server is ready", lambda: self.send("GET", "readyz"))
+        eventually(lambda: self.send("GET", "readyz"), "the API server is ready")
         flags = ["--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0", "--flex-volume-plugin-dir=flex"]
         self.spawn("kube-controller-manager", *flags, "--root-ca-file=certificates/apiserver.crt")
 
@@ -97,7 +97,7 @@ class ControlPlane:
         spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": [version]}
         definition = {"metadata": {"name": f"{plural}.{group}"}, "spec": spec}
         self.send("POST", "apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
-        until(f"{kind} is served", lambda: plural in run("kubectl", "api-resources", f"--api-group={group}"))
+        eventually(lambda: plural in run("kubectl", "api-resources", f"--api-group={group}"), f"{kind} is served")
 
 
 class Namespace:
@@ -108,7 +108,7 @@ class Namespace:
         self.name = name
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         control_plane.send("POST", "api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
-        until("pods can be created", lambda: self.get("serviceaccounts/default"))
+        eventually(lambda: self.get("serviceaccounts/default"), "pods can be created")
 
     def delete(self):
         self.control_plane.send("DELETE", f"api/v1/namespaces/{self.name}")

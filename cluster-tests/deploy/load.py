@@ -10,7 +10,7 @@ from temporalio import activity, workflow
 from temporalio.client import Client, TLSConfig
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from support import TIMEOUT, until
+from support import TIMEOUT, eventually
 
 
 @activity.defn
@@ -39,7 +39,7 @@ class Load:
     def __enter__(self):
         self.is_stopping = False
         # A Service gets its backends a moment after the pods become ready.
-        until("the port is open", lambda: socket.create_connection(tuple(self.address.split(":")), 5)).close()
+        eventually(lambda: socket.create_connection(tuple(self.address.split(":")), 5), "the port is open").close()
         self.loop = ThreadPoolExecutor(1).submit(asyncio.run, self.run())
         self.wait_for_progress()
         return self
@@ -54,7 +54,9 @@ class Load:
     def wait_for_progress(self):
         """Waits for a workflow that starts after this call."""
         count = len(self.completed) + 2
-        until("a workflow completes", lambda: self.loop.result() if self.loop.done() else len(self.completed) >= count)
+        eventually(
+            lambda: self.loop.result() if self.loop.done() else len(self.completed) >= count, "a workflow completes"
+        )
 
     async def run(self):
         client = await Client.connect(self.address, tls=self.tls, api_key=self.api_key)

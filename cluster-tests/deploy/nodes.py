@@ -13,9 +13,9 @@ from pathlib import Path
 
 from containers import GATEWAY, SUBNET
 from control_plane import SERVICE_SUBNET
-from support import run, until
+from harness import IS_FULL
+from support import eventually, run
 
-IS_FULL = bool(os.environ.get("BRISTLECONE_FULL"))
 # Only the full tests scale up, and have the time to wait for the cache that Kubernetes configures by default.
 NODE_COUNT, DNS_CACHE_SECONDS = (4, 30) if IS_FULL else (3, 5)
 VOLUMES_PER_NODE = 30
@@ -35,7 +35,7 @@ class Nodes:
             self.start_node(number, directory)
         self.control_plane.spawn("kube-scheduler", "--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0")
         self.create_volumes()
-        until("the nodes are registered", lambda: run("kubectl", "get", "nodes").count(" Ready ") == NODE_COUNT)
+        eventually(lambda: run("kubectl", "get", "nodes").count(" Ready ") == NODE_COUNT, "the nodes are registered")
         self.start_proxy()
         self.start_dns()
         self.add_image(pause_image, "pause:1")
@@ -82,7 +82,7 @@ class Nodes:
             group = parent / name
             group.mkdir()
             remove = ["find", group, "-depth", "-type", "d", "-delete"]
-            self.cleanup.callback(until, f"{group} is removed", lambda remove=remove: run(*remove) == "")
+            self.cleanup.callback(eventually, lambda remove=remove: run(*remove) == "", f"{group} is removed")
             for setting in ["cpuset.cpus", "cpuset.mems"]:
                 if (parent / setting).exists():
                     (group / setting).write_text((parent / setting).read_text())

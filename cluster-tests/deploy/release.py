@@ -9,7 +9,7 @@ import threading
 import urllib.request
 
 from control_plane import http_client
-from support import CHART, run, until
+from support import CHART, eventually, run
 
 # Shorter waits than the defaults, to save time.
 QUICK = {"shutdownDelaySeconds": 2, "replaceAfter": "2s"}
@@ -86,12 +86,12 @@ class Release:
             with http_client(ssl.create_default_context(cadata=self.ca())).open(request, timeout=30) as response:
                 return response.read().decode()
 
-        return until(f"GET {path} succeeds", attempt)
+        return eventually(attempt, f"GET {path} succeeds")
 
     def cli(self, *arguments):
         """Runs a command in the first pod until it succeeds, and returns its JSON output."""
         command = ["kubectl", "exec", "bristlecone-0", "--", "bristlecone", *arguments, "--output=json"]
-        return until(f"`{' '.join(arguments)}` succeeds", lambda: json.loads(run(*command)))
+        return eventually(lambda: json.loads(run(*command)), f"`{' '.join(arguments)}` succeeds")
 
     def wait_until_healthy(self, count):
         """Waits until there are `count` ready pods, which are the members of a healthy cluster. Returns its status."""
@@ -103,7 +103,7 @@ class Release:
             members = [node for node in status["nodes"] if node["state"] != "removed"]
             return status["healthy"] and len(members) == count and status
 
-        return until(f"{count} pods form a healthy cluster", healthy_status)
+        return eventually(healthy_status, f"{count} pods form a healthy cluster")
 
 
 def container(pod):

@@ -1,14 +1,13 @@
 """Paths, commands and waiting."""
 
-import os
+import functools
 import subprocess
-import time
-from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+import harness
+from harness import ROOT
+
 DEPLOY = ROOT / "scripts" / "deploy"
 CHART = DEPLOY / "helm" / "bristlecone"
-PROGRAM = Path(os.environ["BRISTLECONE_BIN"])
 
 # Seconds for any one command or condition. Only a failure takes this long.
 TIMEOUT = 300
@@ -27,18 +26,8 @@ def run(*command, **options):
     return result.stdout
 
 
-def until(what, condition):
-    """Returns the first true result of `condition`. A failed command or connection counts as false."""
-    deadline = time.monotonic() + TIMEOUT
-    while True:
-        try:
-            last = condition()
-            if last:
-                return last
-        except (CommandFailed, OSError) as error:
-            last = error
-        assert time.monotonic() < deadline, f"timed out waiting until {what}; last result: {last}"
-        time.sleep(0.2)
+# Here, a failed command or connection means that the condition does not hold yet.
+eventually = functools.partial(harness.eventually, seconds=TIMEOUT, interval=0.2, retry_on=(CommandFailed, OSError))
 
 
 def documented_commands(page, heading):

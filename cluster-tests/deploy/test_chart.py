@@ -6,7 +6,8 @@ import tomllib
 
 import pytest
 
-from support import CHART, DEPLOY, PROGRAM, ROOT, CommandFailed, run, until
+from harness import PROGRAM, ROOT
+from support import CHART, DEPLOY, CommandFailed, eventually, run
 from values import EVERYTHING, EXISTING_SECRETS, INGRESS, JWT, OIDC, render
 
 # The checks are jobs, which never end without a kubelet.
@@ -15,7 +16,7 @@ UNCHECKED = {"upgradeChecks": {"health": False, "config": False}}
 
 def wait_for_pods(namespace, count):
     """Pod Security rejects pods, not their controllers, so only their existence shows that they comply."""
-    until(f"there are {count} pods", lambda: len(namespace.objects("pods")) == count)
+    eventually(lambda: len(namespace.objects("pods")) == count, f"there are {count} pods")
     return namespace.objects("pods")
 
 
@@ -101,6 +102,7 @@ def test_the_console_can_be_turned_off():
     assert "8233" not in render({"insecure": True, "console": {"enabled": False}})
 
 
+@pytest.mark.long(rotates=False)
 def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     release = "1.release-".ljust(53, "x")
     namespace.deploy(release, EVERYTHING)
@@ -154,6 +156,7 @@ def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     assert "errors 0, warnings 0" in run(PROGRAM, "config", "validate", tmp_path / "dynamic.yaml")
 
 
+@pytest.mark.long(rotates=False)
 def test_only_ports_that_authenticate_are_open_to_other_namespaces(namespace):
     def sources():
         rules = namespace.get("networkpolicies/bristlecone")["spec"]["ingress"]
@@ -168,12 +171,13 @@ def test_only_ports_that_authenticate_are_open_to_other_namespaces(namespace):
     assert sources() == {7233: None, 7234: servers, 7243: None, 8233: None, 9090: local}
 
 
+@pytest.mark.long(rotates=False)
 def test_an_upgrade_first_checks_the_running_cluster_and_the_new_configuration(namespace):
     def blocked_by(job, values):
         """Returns the pod of the job for which an upgrade waits in vain."""
         with pytest.raises(CommandFailed, match="pre-upgrade hooks failed"):
             namespace.helm("upgrade", "--timeout=2s", "--values=-", "bristlecone", CHART, input=json.dumps(values))
-        until(f"{job} has a pod", lambda: any(name.startswith(job) for name in namespace.objects("pods")))
+        eventually(lambda: any(name.startswith(job) for name in namespace.objects("pods")), f"{job} has a pod")
         pod = next(pod["spec"] for name, pod in namespace.objects("pods").items() if name.startswith(job))
         return pod["containers"][0], {volume["name"]: volume for volume in pod["volumes"]}
 
@@ -196,6 +200,7 @@ def test_an_upgrade_first_checks_the_running_cluster_and_the_new_configuration(n
     assert namespace.get("statefulsets/bristlecone")["spec"] == before
 
 
+@pytest.mark.long(rotates=False)
 def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
     def secrets():
         return {name: namespace.secret(f"bristlecone-{name}") for name in ["admin-key", "join-token", "ca", "tls"]}

@@ -4,7 +4,12 @@ import os
 import re
 import sys
 
-from support import PROGRAM, ROOT, documented_commands, run
+import pytest
+
+from harness import PROGRAM, ROOT
+from support import documented_commands, run
+
+pytestmark = pytest.mark.long
 
 
 def run_page(page, headings, tmp_path):

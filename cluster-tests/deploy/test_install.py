@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from support import ROOT, documented_commands, run
+from harness import ROOT
+from support import documented_commands, run
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.long(rotates=False)
 
 WORKFLOW = """
 until bristlecone cluster members >/dev/null 2>&1; do sleep 0.2; done

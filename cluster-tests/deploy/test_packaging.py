@@ -14,8 +14,11 @@ import pytest
 
 from containers import Container
 from control_plane import http_client
+from harness import PROGRAM
 from load import Load
-from support import DEPLOY, PROGRAM, CommandFailed, run, until
+from support import DEPLOY, CommandFailed, eventually, run
+
+pytestmark = pytest.mark.long(rotates=False)
 
 
 @pytest.fixture
@@ -64,7 +67,7 @@ def test_the_development_server_needs_no_privileges_and_no_writable_directory(im
     command, log = [*image.entrypoint, "start-dev", "--ip=0.0.0.0", "--insecure"], tmp_path / "dev.log"
     server = containers["dev"] = Container(image, network, network.attach(), command, image.user, log)
     server.start()
-    until("it serves or exits", lambda: "Server:" in log.read_text() or not server.is_running())
+    eventually(lambda: "Server:" in log.read_text() or not server.is_running(), "it serves or exits")
     assert server.is_running()
 
 
@@ -171,7 +174,7 @@ def test_compose_file_runs_a_secured_cluster(archive, image, network, containers
     for node in nodes:
         node.start()
     for node in nodes:
-        until("the health check passes", lambda: node.exec(*services["n1"]["healthcheck"]["test"][1:]))
+        eventually(lambda node=node: node.exec(*services["n1"]["healthcheck"]["test"][1:]), "the health check passes")
     with pytest.raises(CommandFailed, match="(?i)API key|unauthenticated"):
         nodes[0].exec("/bin/sh", "-c", "BRISTLECONE_API_KEY_FILE= bristlecone cluster status")
     with http_client(ssl.create_default_context(cadata=ca)).open("https://n3:8233/console/session") as response:
@@ -220,4 +223,4 @@ def test_systemd_command_runs_a_secured_cluster(archive, image, network, contain
         container.start()
     credentials = ["--tls-ca-path", secrets / "ca.crt", "--api-key-file", secrets / "admin-key"]
     health = [archive / "bristlecone", "cluster", "health", "--address=n1.example.com:7233", *credentials]
-    until("the cluster is healthy", lambda: run(*health))
+    eventually(lambda: run(*health), "the cluster is healthy")

@@ -5,15 +5,19 @@ import re
 import socket
 import ssl
 import urllib.request
-from datetime import datetime, timezone
+from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 import yaml
 
 from control_plane import http_client
+from harness import PROGRAM, ROOT
 from load import Load
 from release import QUICK
-from support import PROGRAM, ROOT, CommandFailed, documented_commands, run, until
+from support import CommandFailed, documented_commands, eventually, run
+
+pytestmark = pytest.mark.long(rotates=False)
 
 
 def procedure(heading):
@@ -28,7 +32,7 @@ def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release)
     # The Service gets its backends a moment after the pods become ready.
     anonymous = [PROGRAM, "cluster", "status", "--address", release.address, f"--tls-ca-data={release.ca()}"]
     denial = re.compile("(?i)unauthenticated|unauthorized|credentials")
-    until("an anonymous call is denied", lambda: denial.search(output_of(anonymous)))
+    eventually(lambda: denial.search(output_of(anonymous)), "an anonymous call is denied")
     cluster_id = release.cli("cluster", "status")["cluster_id"]
 
     assert "default" in release.get("/api/v1/namespaces")
@@ -58,7 +62,6 @@ def namespace_settings(release, name):
     return config["workflowExecutionRetentionTtl"], set(config.get("customSearchAttributeAliases", {}).values())
 
 
-@pytest.mark.full
 def test_an_upgrade_creates_and_completes_namespaces_and_deletes_nothing(release):
     release.deploy({"namespaces": [{"name": "orders", "searchAttributes": {"Old": "Int"}}, {"name": "unlisted"}]})
     release.wait_until_healthy(3)
@@ -71,7 +74,6 @@ def test_an_upgrade_creates_and_completes_namespaces_and_deletes_nothing(release
     assert namespace_settings(release, "billing") == namespace_settings(release, "unlisted") == ("86400s", set())
 
 
-@pytest.mark.full
 def test_an_idle_cluster_keeps_its_quorum_through_restarts_and_evictions(release):
     # Readiness alone must be enough.
     release.deploy({"minReadySeconds": 0})
@@ -89,7 +91,6 @@ def test_an_idle_cluster_keeps_its_quorum_through_restarts_and_evictions(release
     assert len(release.deleted) == 4 and release.restarts() == 0
 
 
-@pytest.mark.full
 def test_scales_and_is_reinstalled(release, namespace):
     release.deploy({})
     release.wait_until_healthy(3)
@@ -109,7 +110,7 @@ def test_scales_and_is_reinstalled(release, namespace):
     uninstall, delete_data = procedure("Uninstall")
     for stop in ['helm upgrade bristlecone "$CHART" --reset-then-reuse-values --set replicas=0', uninstall]:
         release.shell(stop)
-        until("all pods are gone", lambda: not release.pods)
+        eventually(lambda: not release.pods, "all pods are gone")
         release.deploy({"persistence": {"size": "50Gi"}})
         release.wait_until_healthy(3)
         with load:
@@ -118,7 +119,6 @@ def test_scales_and_is_reinstalled(release, namespace):
     assert not namespace.objects("secrets") and not namespace.objects("persistentvolumeclaims")
 
 
-@pytest.mark.full
 def test_settings_and_secrets_change_without_a_restart(release, namespace, tmp_path):
     run(PROGRAM, "cert", "init", "--dir", tmp_path / "clients")
     namespace.create_secret("clients", {"ca.crt": (tmp_path / "clients/client-ca.crt").read_text()})
@@ -135,7 +135,7 @@ def test_settings_and_secrets_change_without_a_restart(release, namespace, tmp_p
             return False
 
     def wait_on_all_pods(what, condition):
-        until(what, lambda: all(condition(host) for host in hosts))
+        eventually(lambda: all(condition(host) for host in hosts), what)
 
     with Load(release.address, ca, release.shell(*procedure("Connect")).strip()):
         add_key, remove_key, reissue, new_token = procedure("Rotate secrets")
@@ -161,7 +161,7 @@ def test_settings_and_secrets_change_without_a_restart(release, namespace, tmp_p
         wait_on_all_pods("the client certificate has a role", lambda host: accepts(host, *identity))
         start = ["temporal", "workflow", "start", "--type=T", "--task-queue=q", f"--workflow-id={'x' * 101}"]
         start += ["--address", release.address, "--tls-ca-data", ca, "--api-key", new_key]
-        until("the limit applies", lambda: "length exceeds limit" in output_of(start))
+        eventually(lambda: "length exceeds limit" in output_of(start), "the limit applies")
 
         old_token = namespace.secret("bristlecone-join-token")
         release.shell(new_token + procedure("Scale up")[0])
@@ -173,12 +173,11 @@ def test_settings_and_secrets_change_without_a_restart(release, namespace, tmp_p
     assert not release.deleted and release.restarts() == 0
 
 
-@pytest.mark.full
 def test_backs_up_on_a_schedule_and_restores_into_a_new_release(release, namespace):
     claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
     namespace.send("POST", "persistentvolumeclaims", {"metadata": {"name": "shared"}, "spec": claim})
     storage = {"objectStorage": {"existingClaim": "shared"}, "archival": {"uri": "file:///mnt/bristlecone/archive"}}
-    environment = f"PATH=$PATH:{PROGRAM.parent} BACKUPS=file:///mnt/bristlecone/backups\n"
+    environment = f"PATH=$PATH:{Path(PROGRAM).parent} BACKUPS=file:///mnt/bristlecone/backups\n"
     release.deploy(
         storage | {"namespaces": [{"name": "a"}], "archival": storage["archival"] | {"default": ["history"]}}
     )
@@ -190,12 +189,12 @@ def test_backs_up_on_a_schedule_and_restores_into_a_new_release(release, namespa
 
     def temporal(*arguments):
         connection = ["--address", release.address, "--tls-ca-data", release.ca(), "--api-key", release.admin_key()]
-        return until(arguments, lambda: run("temporal", *arguments, *connection))
+        return eventually(lambda: run("temporal", *arguments, *connection), arguments)
 
     temporal("operator", "namespace", "update", "--namespace=default", "--history-archival-state=enabled")
     temporal("workflow", "start", "--type=T", "--task-queue=q", "--workflow-id=survivor")
     release.cli("backup", "run")
-    time = datetime.now(timezone.utc).isoformat()
+    time = datetime.now(UTC).isoformat()
     release.shell("helm uninstall bristlecone --cascade foreground --wait")
     release.shell("kubectl delete pvc --selector app.kubernetes.io/name=bristlecone")
 
@@ -239,7 +238,6 @@ def scrape(namespace, host):
         return response.read().decode()
 
 
-@pytest.mark.full
 def test_runs_with_existing_secrets(release, namespace, tmp_path):
     run(PROGRAM, "cert", "init", "--dir", tmp_path / "api", "--host", f"bristlecone.{namespace.name}.svc,api.test")
     files = {"tls.crt": "server.crt", "tls.key": "server.key", "root.crt": "ca.crt", "key": "admin-key"}
@@ -276,11 +274,10 @@ def node_certificate(directory):
     return {name: (directory / name).read_text() for name in ["tls.crt", "tls.key", "ca.crt"]}
 
 
-@pytest.mark.full
 def test_a_single_insecure_node_grows_and_is_secured(release):
     release.deploy({"insecure": True, "replicas": 1, "bootstrap": {"expect": 1}})
     release.shell("kubectl rollout status statefulset/bristlecone")
-    until("the node serves", lambda: run(PROGRAM, "cluster", "members", "--address", release.address))
+    eventually(lambda: run(PROGRAM, "cluster", "members", "--address", release.address), "the node serves")
     with Load(release.address):
         release.deploy({"insecure": True})
         release.shell("kubectl rollout status statefulset/bristlecone")
@@ -288,7 +285,7 @@ def test_a_single_insecure_node_grows_and_is_secured(release):
 
     cluster_id = release.cli("cluster", "status")["cluster_id"]
     release.deploy({"insecure": True, "replicas": 0})
-    until("all pods are gone", lambda: not release.pods)
+    eventually(lambda: not release.pods, "all pods are gone")
     release.deploy({})
     assert release.wait_until_healthy(3)["cluster_id"] == cluster_id
 
@@ -297,4 +294,4 @@ def test_a_single_insecure_node_grows_and_is_secured(release):
     release.deploy({})
     assert release.ca() != old_ca
     members = [PROGRAM, "cluster", "members", "--address", release.address, "--api-key", release.admin_key()]
-    until("the new CA is in use", lambda: run(*members, f"--tls-ca-data={release.ca()}"))
+    eventually(lambda: run(*members, f"--tls-ca-data={release.ca()}"), "the new CA is in use")

@@ -7,7 +7,8 @@ import re
 import pytest
 import yaml
 
-from support import CHART, PROGRAM, CommandFailed, run
+from harness import PROGRAM
+from support import CHART, CommandFailed, run
 from values import ALTERNATIVES, EVERYTHING, EXISTING_SECRETS, render
 
 # With these, an upgrade has the server, the Web UI and two jobs.
@@ -163,7 +164,7 @@ def test_a_key_without_a_value_counts_as_empty():
     assert pods(objects(values | ALL_PODS)) == pods(objects(ALL_PODS))
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_no_value_is_accepted_and_ignored():
     def outcome(values):
         try:

@@ -15,9 +15,9 @@ import pytest
 
 from containers import GATEWAY, Image
 from control_plane import http_client
-from support import run, until
+from support import eventually, run
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.long(rotates=False)
 
 ISSUER = f"http://{GATEWAY}:8000"
 SINGLE_NODE = {"replicas": 1, "bootstrap": {"expect": 1, "replicationFactor": 1}}
@@ -85,12 +85,12 @@ def test_visitors_have_the_permissions_of_their_token(release, namespace, issue_
     jwt = {"issuer": ISSUER, "audience": "ui", "allow-http": True}
     release.deploy({**SINGLE_NODE, "ui": {"enabled": True, "oidc": oidc}, "auth": {"jwt": [jwt]}})
     reader, writer = issue_token(["default:read"]), issue_token(["default:write"])
-    until("a reader can list", lambda: call_ui(namespace, "workflows", reader) == 200)
+    eventually(lambda: call_ui(namespace, "workflows", reader) == 200, "a reader can list")
     assert call_ui(namespace, "workflows") == 401
     assert [start_workflow(namespace, token) for token in [None, reader, writer]] == [401, 403, 200]
 
 
 def test_is_read_only_without_a_sign_in(release, namespace):
     release.deploy({**SINGLE_NODE, "insecure": True, "ui": {"enabled": True}})
-    until("a visitor can list", lambda: call_ui(namespace, "workflows") == 200)
+    eventually(lambda: call_ui(namespace, "workflows") == 200, "a visitor can list")
     assert start_workflow(namespace) == 405

@@ -16,7 +16,7 @@ from google.protobuf import symbol_database
 from google.protobuf.descriptor import FieldDescriptor
 from temporalio.service import RPCError
 
-from release import RELEASE
+from harness.temporal import RELEASE
 
 GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "compatibility.md"
 PLAIN_UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"

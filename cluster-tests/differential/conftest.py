@@ -3,16 +3,11 @@
 Temporal is the CLI's development server, or the newer release's server if BRISTLECONE_TEMPORAL_SERVER has its path.
 """
 
-import json
-import os
-import subprocess
-from contextlib import contextmanager
-
 import pytest
 
-from launch import CACHE_SETTINGS, START_TIMEOUT, free_ports, newer_config, running
-from release import IS_NEWER, NEWER_SERVER
-from session import NAMESPACE, Server
+from harness import DevServer, free_port
+from harness.temporal import IS_NEWER, development_flags, temporal_server
+from session import Server
 
 SEARCH_ATTRIBUTES = {"Color": "Keyword", "Count": "Int"}
 CALLBACK_ADDRESSES = [{"Pattern": "127.0.0.1:*", "AllowInsecure": True}]
@@ -54,52 +49,16 @@ if IS_NEWER:
     }
 
 
-def pytest_collection_modifyitems(config, items):
-    if not IS_NEWER:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("newer")])
-        items[:] = [item for item in items if not item.get_closest_marker("newer")]
-
-
 @pytest.fixture(scope="session")
 def servers(tmp_path_factory):
     """Bristlecone, and then Temporal."""
-    directory = tmp_path_factory.mktemp("servers")
-    with development_server("bristlecone", [os.environ["BRISTLECONE_BIN"], "start-dev"], directory) as ours:
-        older = ["temporal", "server", "start-dev"]
-        with newer_server(directory) if IS_NEWER else development_server("temporal", older, directory) as theirs:
-            yield [ours, theirs]
-
-
-@contextmanager
-def development_server(name, command, directory):
-    port, http_port = free_ports(2)
-    flags = ["--headless", "--ip=127.0.0.1", f"--port={port}", f"--http-port={http_port}"]
-    flags += [f"--search-attribute={attribute}={kind}" for attribute, kind in SEARCH_ATTRIBUTES.items()]
-    flags += [f"--dynamic-config-value={key}={json.dumps(value)}" for key, value in SETTINGS.items()]
-    log = directory / f"{name}.log"
-    with running(command + flags, log) as wait_until:
-        # Both servers print their address once the namespace and the search attributes exist.
-        wait_until(lambda: any("Server:" in line and str(port) in line for line in log.read_text().splitlines()))
-        yield Server(name, f"127.0.0.1:{port}", f"http://127.0.0.1:{http_port}")
-
-
-@contextmanager
-def newer_server(directory):
-    port, http_port, *internal_ports = free_ports(9)
-    server = Server("temporal", f"127.0.0.1:{port}", f"http://127.0.0.1:{http_port}")
-    # JSON is valid YAML.
-    config, settings = directory / "temporal.yaml", directory / "settings.yaml"
-    settings.write_text(json.dumps({key: [{"value": value}] for key, value in (SETTINGS | CACHE_SETTINGS).items()}))
-    config.write_text(json.dumps(newer_config([port, *internal_ports], http_port, settings)))
-    command = [NEWER_SERVER, "--config-file", config, "--allow-no-auth", "start"]
-    with running(command, directory / "temporal.log") as wait_until:
-
-        def repeat(*arguments):
-            call = ["temporal", *arguments, f"--address={server.address}", f"--namespace={NAMESPACE}"]
-            wait_until(lambda: subprocess.run(call, check=False, timeout=START_TIMEOUT).returncode == 0)
-
-        repeat("operator", "namespace", "create", "--retention=24h")
-        for name, kind in SEARCH_ATTRIBUTES.items():
-            repeat("operator", "search-attribute", "create", f"--name={name}", f"--type={kind}")
-            repeat("workflow", "count", f"--query={name} IS NULL")
-        yield server
+    http_port = free_port()
+    flags = "--headless", "--ip=127.0.0.1", f"--http-port={http_port}", *development_flags(SETTINGS, SEARCH_ATTRIBUTES)
+    with (
+        DevServer(*flags, directory=tmp_path_factory.mktemp("servers")) as ours,
+        temporal_server(SETTINGS, search_attributes=SEARCH_ATTRIBUTES) as theirs,
+    ):
+        yield [
+            Server("bristlecone", ours.address, f"http://127.0.0.1:{http_port}"),
+            Server("temporal", theirs.address, f"http://{theirs.http_address}"),
+        ]

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import re
-import time
 import urllib.error
 import urllib.request
 import uuid
@@ -17,6 +16,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 import compare
+from harness import until
 
 NAMESPACE = "default"
 CALL_TIMEOUT = timedelta(seconds=30)
@@ -62,13 +62,13 @@ class Session:
 
     async def wait(self, rpc, condition, **fields):
         """Repeats a call without recording it, until it succeeds with a response that meets the condition."""
-        deadline = time.monotonic() + WAIT_TIMEOUT
-        while True:
+
+        async def accepted():
             outcome = await self.attempt(rpc, self.request(rpc, **fields))
-            if not isinstance(outcome, RPCError) and condition(outcome):
-                return outcome
-            assert time.monotonic() < deadline, f"{self.server.name}: {rpc} still responds with {outcome}"
-            await asyncio.sleep(0.05)
+            assert not isinstance(outcome, RPCError) and condition(outcome), outcome
+            return outcome
+
+        return await until(accepted, f"{rpc} on {self.server.name}", seconds=WAIT_TIMEOUT, interval=0.05)
 
     async def eventually(self, rpc, condition, **fields):
         """Like `wait`, but records the last response."""
@@ -141,7 +141,7 @@ async def run_once(servers, name, script):
     # A difference usually explains why a script could not continue, so it is reported first.
     differences = compare.unexplained(*(session.transcript for session in sessions))
     assert not differences, "\n".join(["Bristlecone, then Temporal:", *differences])
-    for session, result in zip(sessions, results):
+    for session, result in zip(sessions, results, strict=True):
         if isinstance(result, BaseException):
             raise AssertionError(f"the script failed on {session.server.name}") from result
 

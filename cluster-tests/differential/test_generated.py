@@ -9,10 +9,11 @@ import random
 import pytest
 from temporalio.api.enums.v1 import PendingActivityState, PendingWorkflowTaskState, WorkflowExecutionStatus
 
+from harness import IS_FULL
 from messages import HOUR, Workflow, command, complete, failure, payload, payloads, schedule_activity, start_fields
 from session import run
 
-SEEDS = int(os.environ.get("BRISTLECONE_DIFFERENTIAL_SEEDS", 300 if os.environ.get("BRISTLECONE_FULL") else 10))
+SEEDS = int(os.environ.get("BRISTLECONE_DIFFERENTIAL_SEEDS", 300 if IS_FULL else 10))
 STEPS = 40
 
 
@@ -38,7 +39,7 @@ class Generator:
         await self.workflow.start()
         for _ in range(STEPS):
             state = await self.session.peek("DescribeWorkflowExecution", execution=self.workflow.execution)
-            operations, weights = zip(*self.choices(state))
+            operations, weights = zip(*self.choices(state), strict=True)
             await self.random.choices(operations, weights)[0](state)
         await self.workflow.inspect()
 
@@ -123,7 +124,7 @@ class Generator:
             (command("upsert_workflow_search_attributes", search_attributes=attributes), 1),
             (command("modify_workflow_properties", upserted_memo={"fields": {name: payload(name)}}), 1),
         ]
-        return self.random.choices(*zip(*candidates))[0]
+        return self.random.choices(*zip(*candidates, strict=True))[0]
 
     def scheduled_events(self):
         events = self.workflow_task.history.events

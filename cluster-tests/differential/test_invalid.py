@@ -4,18 +4,17 @@ The fields come from the API's descriptors. Requests name something that does no
 that no call depends on an earlier one.
 """
 
-import os
-
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from temporalio.api.command.v1 import Command
 
+from harness import IS_FULL
+from harness.temporal import IS_NEWER
 from messages import HOUR, Workflow, command, complete, failure, payloads, schedule_activity, start_fields
-from release import IS_NEWER
 from session import run
 
 # Each command needs a workflow of its own, so the short form tries only some of the mutations.
-COMMAND_STRIDE = 1 if os.environ.get("BRISTLECONE_FULL") else 5
+COMMAND_STRIDE = 1 if IS_FULL else 5
 DEPTH_MAX = 3
 TOO_LONG = "x" * 1001
 

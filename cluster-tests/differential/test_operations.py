@@ -1,13 +1,13 @@
 """Scripted sequences for schedules, batch jobs and workflow rules."""
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import pytest
 
 from messages import HOUR, Workflow, payload, payloads, start_fields
 from session import compared
 
-NEW_YEAR = datetime(2020, 1, 1, tzinfo=timezone.utc)
+NEW_YEAR = datetime(2020, 1, 1, tzinfo=UTC)
 
 
 @pytest.mark.newer

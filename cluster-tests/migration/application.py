@@ -152,7 +152,7 @@ class Bank:
     async def wait(self) -> None:
         """Waits until each client has completed a transfer."""
         before = self.completed.copy()
-        while any(now == then for now, then in zip(self.completed, before)):
+        while any(now == then for now, then in zip(self.completed, before, strict=True)):
             await asyncio.sleep(0.05)
 
     async def leave(self) -> None:

@@ -14,7 +14,7 @@ from temporalio.client import (
     ScheduleSpec,
 )
 
-from servers import until
+from harness import until
 
 OPTIONAL_FEATURES = {"frontend.workflowRulesAPIsEnabled": True, "frontend.WorkflowPauseEnabled": True}
 HOUR = {"seconds": 3600}

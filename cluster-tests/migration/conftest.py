@@ -3,12 +3,12 @@
 import pytest
 
 from calls import OPTIONAL_FEATURES
-from servers import bristlecone_cluster, temporal_server
+from servers import Bristlecone, temporal_server
 
 
 @pytest.fixture(scope="session")
 def temporal():
-    """A `servers.Temporal`, which also accepts exports."""
+    """A `harness.temporal.Temporal`, which also accepts exports."""
     with temporal_server(settings=OPTIONAL_FEATURES) as server:
         yield server
 
@@ -16,7 +16,7 @@ def temporal():
 @pytest.fixture(scope="session")
 def cluster():
     """A `servers.Bristlecone`. A test that kills a node must call `start_all` before it ends."""
-    with bristlecone_cluster() as cluster:
+    with Bristlecone() as cluster:
         yield cluster
 
 

@@ -9,8 +9,7 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import Worker
 
-from harness import WORKFLOW_OPTIONS
-from servers import until
+from harness import WORKFLOW_OPTIONS, until
 
 QUEUE = "orders"
 # No worker polls it until a test wants its activities to finish.
@@ -150,7 +149,7 @@ async def counted(client, workflow_id, amounts):
         before = (await handle.describe()).run_id
         await handle.signal(Counter.add, amount)
 
-        async def has_continued():
+        async def has_continued(before=before):
             return (await handle.describe()).run_id != before
 
         await until(has_continued, "the next run")

@@ -8,22 +8,17 @@ import threading
 import pytest
 from temporalio.client import ScheduleState
 
-from harness import PROGRAM, TIMEOUT, eventually
+from harness import PROGRAM, TIMEOUT, eventually, until
 from proxy import proxy
-from servers import Bristlecone, until
+from servers import Bristlecone
 from test_lifecycle import PATIENT, Migration, begin, every_second
 
 KEY = "--temporal-api-key=very-secret", "--temporal-tls=false"
 
 
 class Node(Bristlecone):
-    def __init__(self, directory):
-        directory.mkdir()
-        super().__init__(directory, is_secured=False)
-
-    def flags(self, n):
-        flags = {name: value for name, value in super().flags(n).items() if name not in ("join", "bootstrap-expect")}
-        return flags | {"bootstrap": "true"}
+    def __init__(self):
+        super().__init__(size=1, is_secured=False)
 
     def back_up_and_die(self, before_dying=lambda: None):
         self.cli("backup", "run", "--to", f"file://{self.directory}/backups")
@@ -36,14 +31,14 @@ class Node(Bristlecone):
 
 
 @pytest.fixture
-def start_node(tmp_path):
+def start_node():
     """Starts a `Node`, which may be restored from the backup of an `original`."""
     nodes = []
 
     def start(original=None, *flags):
-        nodes.append(node := Node(tmp_path / str(len(nodes))))
+        nodes.append(node := Node())
         if original:
-            places = f"--from=file://{original.directory}/backups", f"--data-dir={node.flags(1)['data-dir']}"
+            places = f"--from=file://{original.directory}/backups", f"--data-dir={node.data_dir(1)}"
             subprocess.run([PROGRAM, "backup", "restore", *places, *flags], check=True, timeout=TIMEOUT)
         node.start(1)
         eventually(lambda: node.cli("cluster", "health", "--allow-too-few-nodes"), "the node")
@@ -51,7 +46,7 @@ def start_node(tmp_path):
 
     yield start
     for node in nodes:
-        node.kill(1)
+        node.close()
 
 
 def resume(node):
@@ -60,7 +55,7 @@ def resume(node):
     return subprocess.run([PROGRAM, "cluster", "resume", "--force"], check=True, **options).stderr
 
 
-@pytest.mark.parametrize("is_clone", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("is_clone", [False, pytest.param(True, marks=pytest.mark.long)])
 async def test_a_backup_from_before_the_cutover_does_not_return_to_temporal(start_node, temporal, namespace, is_clone):
     source, original = await temporal.connect(namespace), start_node()
     order = await begin(source, "order")
@@ -95,7 +90,7 @@ async def test_a_backup_from_before_the_cutover_does_not_return_to_temporal(star
     await schedule.delete()
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_a_backup_of_an_export_is_not_served_until_the_operator_keeps_it(start_node, temporal):
     original, released = start_node(), threading.Event()
     client = await original.connect("default")
@@ -119,7 +114,7 @@ async def test_a_backup_of_an_export_is_not_served_until_the_operator_keeps_it(s
     restored.signal("default", "kept")
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_a_held_cluster_continues_once_it_is_resumed(start_node, temporal, namespace):
     node, source = start_node(), await temporal.connect(namespace)
     migrate = Migration(node, temporal, namespace)
@@ -134,7 +129,7 @@ async def test_a_held_cluster_continues_once_it_is_resumed(start_node, temporal,
     assert (await migrate("verify"))["verification"]["runs_equal"] == 1
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_a_ninth_namespace_must_wait(start_node, temporal):
     node = start_node()
     names = await asyncio.gather(*(asyncio.to_thread(temporal.create_namespace, "many") for _ in range(9)))

@@ -13,9 +13,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import datetime
 from pathlib import Path
 
-from harness import NODES, TIMEOUT
+from harness import NODES, TIMEOUT, until
 from orders import events_of
-from servers import DEFAULT_SETTINGS, Balancer, bristlecone_cluster, temporal_server, until
+from servers import DEFAULT_SETTINGS, Balancer, Bristlecone, temporal_server
 
 FEE_INTERVAL_SECONDS = 4
 
@@ -33,7 +33,7 @@ class Application:
             while line := (await asyncio.wait_for(self.process.stdout.readline(), TIMEOUT)).decode():
                 if line.startswith("reply:"):
                     return line.split()[1:]
-        except asyncio.TimeoutError:
+        except TimeoutError:
             pass
         raise AssertionError(f"no reply to {words}: {self.last_words()}")
 
@@ -73,7 +73,7 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
         return json.loads(cluster.migrate("status", namespace, "-o", "json"))["migrations"][0]["phase"]
 
     async with AsyncExitStack() as stack:
-        servers = temporal_server(settings=DEFAULT_SETTINGS), bristlecone_cluster(is_secured=False)
+        servers = temporal_server(settings=DEFAULT_SETTINGS), Bristlecone(is_secured=False)
         temporal, cluster = await asyncio.gather(*(asyncio.to_thread(stack.enter_context, it) for it in servers))
         namespace = temporal.create_namespace("bank")
         client = await temporal.connect(namespace)

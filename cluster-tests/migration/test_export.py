@@ -26,11 +26,24 @@ from temporalio.service import RPCError
 from temporalio.worker import Replayer
 
 from calls import OPTIONAL_FEATURES, Calls, child, command, finish
-from harness import NODES, WORKFLOW_OPTIONS, unique
-from orders import QUEUE, SLOW_QUEUE, WORKFLOWS, Counter, Invoice, Nap, Order, Part
-from orders import counted, events_of, first_task_end, resting_order, worker
+from harness import NODES, WORKFLOW_OPTIONS, unique, until
+from orders import (
+    QUEUE,
+    SLOW_QUEUE,
+    WORKFLOWS,
+    Counter,
+    Invoice,
+    Nap,
+    Order,
+    Part,
+    counted,
+    events_of,
+    first_task_end,
+    resting_order,
+    worker,
+)
 from proxy import proxy
-from servers import DEFAULT_SETTINGS, temporal_server, until
+from servers import DEFAULT_SETTINGS, temporal_server
 from test_lifecycle import ran_every_second_once
 from test_variety import has_event, parent_of, reset
 
@@ -168,7 +181,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
         await schedule.delete()
 
 
-@pytest.mark.full
+@pytest.mark.long(rotates=False)
 async def test_namespaces_return_to_the_temporal_they_came_from_although_its_caches_are_slow(cluster):
     def delete_original(name):
         temporal.temporal("operator", "namespace", "delete", "-n", name, "--yes")
@@ -215,7 +228,7 @@ async def test_namespaces_return_to_the_temporal_they_came_from_although_its_cac
                 assert (await order.result(), await counter.result()) == (["early", "late", "packed", "here"], 3)
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_a_failed_export_leaves_the_namespace_here(cluster, temporal):
     name = cluster.create_namespace("orders")
     add_customer_attribute(cluster, name)
@@ -331,7 +344,7 @@ async def test_deployments_keep_their_state_and_workflows_keep_upgrading(cluster
     await complete(there, "v3", finish())
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_the_credentials_for_forwarding_can_change_after_an_export(cluster, temporal):
     name = cluster.create_namespace("orders")
     here = await cluster.connect(name)
@@ -372,7 +385,7 @@ async def test_schedules_and_restores_wait_for_an_export(cluster, temporal, tmp_
     await here.get_schedule_handle("tick").delete()
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_the_pause_ends_early_if_temporal_imports_too_slowly(cluster, temporal):
     name = cluster.create_namespace("orders")
     here = await cluster.connect(name)
@@ -385,14 +398,14 @@ async def test_the_pause_ends_early_if_temporal_imports_too_slowly(cluster, temp
     await here.get_workflow_handle("0-0").signal(Part.deliver, "still here")
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_temporal_must_accept_imports(cluster):
     with temporal_server(accepts_imports=False) as temporal:
         output = await export(cluster, cluster.create_namespace("orders"), temporal, succeeds=False)
     assert "enableGlobalNamespace" in output
 
 
-@pytest.mark.full
+@pytest.mark.long(rotates=False)
 async def test_an_export_survives_a_restart_of_all_nodes_in_each_long_phase(cluster, temporal):
     name = cluster.create_namespace("orders")
     here = await cluster.connect(name)
@@ -414,7 +427,7 @@ async def test_an_export_survives_a_restart_of_all_nodes_in_each_long_phase(clus
 
     exporting = asyncio.create_task(export(cluster, name, temporal, "--max-pause=5m"))
     for wanted in ("PHASE_EXPORT_COPYING", "PHASE_EXPORT_HELD"):
-        await until(lambda: phase() == wanted, wanted)
+        await until(lambda wanted=wanted: phase() == wanted, wanted)
         for n in NODES:
             cluster.kill(n)
         await asyncio.to_thread(cluster.start_all)

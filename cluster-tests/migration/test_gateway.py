@@ -19,9 +19,9 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from harness import TIMEOUT, WORKFLOW_OPTIONS
+from harness import TIMEOUT, WORKFLOW_OPTIONS, until
 from proxy import proxy
-from servers import Balancer, until
+from servers import Balancer
 
 HOUR = timedelta(hours=1)
 LONG = {"timeout": timedelta(seconds=TIMEOUT)}

@@ -4,8 +4,7 @@ import os
 import re
 import subprocess
 
-from harness import PROGRAM, ROOT, TIMEOUT
-from servers import until
+from harness import PROGRAM, ROOT, TIMEOUT, until
 
 GUIDE = (ROOT / "docs/start/moving-from-temporal.md").read_text()
 

@@ -24,9 +24,8 @@ from temporalio.client import (
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from harness import TIMEOUT, WORKFLOW_OPTIONS, unique
+from harness import TIMEOUT, WORKFLOW_OPTIONS, unique, until
 from proxy import proxy
-from servers import until
 
 QUEUE = "lifecycle"
 PATIENT = "--max-pause=60s", "--quiet-for=0s"
@@ -256,7 +255,7 @@ async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster,
     await client.get_schedule_handle("wordy").pause()
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_a_cutover_outlives_the_node_that_began_it(cluster, temporal, namespace, migrate):
     client = await temporal.connect(namespace)
     await begin(client, "open")
@@ -298,7 +297,7 @@ async def test_settings_that_no_listing_shows_are_taken_over(cluster, temporal, 
     assert (await service.describe_task_queue(request)).config.queue_rate_limit.rate_limit.requests_per_second == 7
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_a_copy_that_differs_is_reported_and_made_again(cluster, temporal, namespace, migrate):
     await (await begin(await temporal.connect(namespace), "order")).signal("add", "original")
     await migrate.listed(1)
@@ -312,7 +311,7 @@ async def test_a_copy_that_differs_is_reported_and_made_again(cluster, temporal,
         await migrate("abort")
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_copying_keeps_to_its_rate(cluster, temporal, namespace, migrate):
     source = await temporal.connect(namespace)
     for number in range(50):
@@ -343,7 +342,7 @@ async def test_only_an_empty_namespace_is_replaced(cluster, temporal, namespace,
     await migrate("abort")
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_the_console_shows_a_migration_and_cuts_it_over(cluster, temporal, namespace, migrate):
     await begin(await temporal.connect(namespace), "open")
     await migrate.listed(1)

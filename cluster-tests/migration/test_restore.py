@@ -5,7 +5,7 @@ import json
 import os
 import re
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import pytest
 from google.protobuf.json_format import MessageToDict
@@ -20,10 +20,20 @@ from temporalio.client import Schedule, ScheduleActionStartWorkflow, ScheduleSpe
 from temporalio.service import RPCError
 
 from calls import Calls, child, fail, finish, nested
-from harness import PROGRAM, TIMEOUT
-from orders import QUEUE, SLOW_QUEUE, Counter, Invoice, Order, Part
-from orders import counted, events_of, first_task_end, resting_order, worker
-from servers import until
+from harness import PROGRAM, TIMEOUT, until
+from orders import (
+    QUEUE,
+    SLOW_QUEUE,
+    Counter,
+    Invoice,
+    Order,
+    Part,
+    counted,
+    events_of,
+    first_task_end,
+    resting_order,
+    worker,
+)
 
 LONELY = "--allow-missing-children"
 
@@ -38,7 +48,7 @@ def back_up(cluster):
     """Returns the flags that select a new restore point."""
     uri = f"file://{cluster.directory}/backups"
     cluster.cli("backup", "run", "--to", uri)
-    return "--from", uri, "--to", datetime.now(timezone.utc).isoformat()
+    return "--from", uri, "--to", datetime.now(UTC).isoformat()
 
 
 async def interrupt(cluster, namespace, *arguments):

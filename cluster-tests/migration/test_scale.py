@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from servers import bristlecone_cluster, temporal_server
-from test_lifecycle import Migration
+from harness import until
+from servers import Bristlecone, temporal_server
 
 RUNS = int(os.environ.get("BRISTLECONE_MIGRATION_RUNS", 10_000))
 MEMORY_MIB = 512
@@ -43,7 +43,9 @@ def peak_mib(pid):
 
 
 def percentiles(seconds):
-    at = lambda share: round(1000 * sorted(seconds)[int(share * (len(seconds) - 1))])
+    def at(share):
+        return round(1000 * sorted(seconds)[int(share * (len(seconds) - 1))])
+
     return f"p50 {at(0.5)} ms, p99 {at(0.99)} ms, max {at(1)} ms of {len(seconds)} calls"
 
 
@@ -79,30 +81,31 @@ async def start_workflows(client, count):
 
 
 async def wait_for(cluster, namespace, check):
-    async with asyncio.timeout(STEP_TIMEOUT):
-        while True:
-            listed = await asyncio.to_thread(cluster.rpc, "ListMigrations", namespace=namespace)
-            if (migrations := listed.get("migrations")) and check(migration := migrations[0]["migration"]):
-                return migration
-            await asyncio.sleep(STATUS_INTERVAL)
+    def checked():
+        migrations = cluster.rpc("ListMigrations", namespace=namespace).get("migrations")
+        return migrations and check(migration := migrations[0]["migration"]) and migration
+
+    return await until(checked, "the migration", seconds=STEP_TIMEOUT, interval=STATUS_INTERVAL, retry_on=())
 
 
-@pytest.mark.full
+@pytest.mark.long(rotates=False)
 async def test_many_open_workflows_move_while_another_namespace_is_served():
     earlier = set(cpu_seconds())
     with temporal_server(accepts_imports=False, settings=DEFAULT_LIMITS) as temporal:
-        with bristlecone_cluster(flags={"memory-limit": f"{MEMORY_MIB}MiB"}) as cluster:
+        with Bristlecone(flags={"memory-limit": f"{MEMORY_MIB}MiB"}) as cluster:
             await measure(cluster, temporal, earlier)
 
 
 async def measure(cluster, temporal, unrelated_pids):
     ours = {process.pid for process in cluster.processes.values()}
     namespace = temporal.create_namespace("scale")
-    migrate, source = Migration(cluster, temporal, namespace), await temporal.connect(namespace)
+    source = await temporal.connect(namespace)
     await start_workflows(source, RUNS)
-    async with asyncio.timeout(STEP_TIMEOUT):
-        while (await source.count_workflows()).count < RUNS:
-            await asyncio.sleep(STATUS_INTERVAL)
+
+    async def are_listed():
+        return (await source.count_workflows()).count >= RUNS
+
+    await until(are_listed, seconds=STEP_TIMEOUT, interval=STATUS_INTERVAL, retry_on=())
     address = f"--temporal-address={temporal.address}"
     plan = json.loads(cluster.migrate("plan", namespace, address, "--rate=5000", "-o", "json", timeout=STEP_TIMEOUT))
     print(f"\n{RUNS} open workflows, with a load average of {os.getloadavg()[0]:.1f}")

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import subprocess
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from temporalio.api.operatorservice.v1 import ListSearchAttributesResponse
@@ -11,9 +11,8 @@ from temporalio.api.workflowservice import v1 as api
 from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
 
 from calls import FAILURE, HOUR, Calls, activity, attributes, child, fail, finish, nested, payloads
-from harness import PROGRAM, TIMEOUT, unique
+from harness import PROGRAM, TIMEOUT, unique, until
 from proxy import proxy
-from servers import until
 
 
 def plan(namespace, address, *flags, code=0):
@@ -351,19 +350,19 @@ async def test_a_deletion_that_temporal_has_not_finished_takes_effect(temporal, 
     assert (await new.client.count_workflows()).count == 0
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_a_backfill_that_is_starting_workflows_prevents_a_cutover(temporal, cluster, namespace):
     old = Calls(await temporal.connect(namespace))
     schedule = await old.schedule("report", timedelta(days=1), ScheduleOverlapPolicy.ALLOW_ALL)
     cluster.migrate("start", namespace, "--temporal-address", temporal.address, "--wait", "--rate=5000")
-    await schedule.backfill(ScheduleBackfill(*[datetime(it, 1, 1, tzinfo=timezone.utc) for it in (1990, 2020)]))
+    await schedule.backfill(ScheduleBackfill(*[datetime(it, 1, 1, tzinfo=UTC) for it in (1990, 2020)]))
     await old.poll("report")
 
     assert "a backfill is starting" in cluster.migrate("cutover", namespace, "--max-pause=60s", succeeds=False)
     await schedule.delete()
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_the_settings_of_many_task_queues_move(temporal, cluster, namespace):
     old, queues = Calls(await temporal.connect(namespace)), [f"queue-{n:03}" for n in range(300)]
     await old.start("order")

@@ -6,7 +6,7 @@ that function runs on both servers, and must return the same.
 
 import asyncio
 import json
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from google.protobuf.any_pb2 import Any
@@ -17,9 +17,22 @@ from temporalio.api.update import v1 as update
 from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
 from temporalio.service import RPCError, RPCStatusCode
 
-from calls import FAILURE, HOUR, OPTIONAL_FEATURES, Calls
-from calls import activity, attributes, child, command, fail, finish, nested, payloads, start_of
-from servers import until
+from calls import (
+    FAILURE,
+    HOUR,
+    OPTIONAL_FEATURES,
+    Calls,
+    activity,
+    attributes,
+    child,
+    command,
+    fail,
+    finish,
+    nested,
+    payloads,
+    start_of,
+)
+from harness import until
 
 CASES = []
 VALUES = {"Text": "two words", "Keyword": "a'b", "Int": 2**53 + 1, "Double": 0.5, "Bool": True}
@@ -332,7 +345,7 @@ async def a_paused_workflow(old):
 
 @case
 async def children_with_each_close_policy(old):
-    policies = dict(zip(["ended", "left", "asked"], ParentClosePolicy.values()[1:]))
+    policies = dict(zip(["ended", "left", "asked"], ParentClosePolicy.values()[1:], strict=True))
     for parent in "open", "closed":
         await parent_of(old, parent, *[child(f"{parent}-{it}", parent_close_policy=policies[it]) for it in policies])
     await old.complete("open-ended", command("continue_as_new_workflow_execution"))
@@ -475,7 +488,7 @@ async def buffered_triggers_and_backfills(old):
     await handle.trigger()
     running = (await old.complete("report")).workflow_execution
     # Temporal takes ten of the backfill's times at once.
-    await handle.backfill(ScheduleBackfill(*[datetime(it, 1, 1, tzinfo=timezone.utc) for it in (1990, 2020)]))
+    await handle.backfill(ScheduleBackfill(*[datetime(it, 1, 1, tzinfo=UTC) for it in (1990, 2020)]))
 
     async def is_buffered():
         return (await old.DescribeSchedule(schedule_id="report")).info.buffer_size
@@ -540,7 +553,7 @@ async def runs_of(calls):
     return {it.run_id: it.raw_info.execution async for it in calls.client.list_workflows()}
 
 
-@pytest.mark.parametrize("is_followed", [False, pytest.param(True, marks=pytest.mark.full)], ids=["before", "during"])
+@pytest.mark.parametrize("is_followed", [False, pytest.param(True, marks=pytest.mark.long)], ids=["before", "during"])
 async def test_every_kind_of_run_moves_and_continues_as_it_would_have(temporal, cluster, namespace, is_followed):
     cluster.dynamic_config.write_text(json.dumps({key: [{"value": it}] for key, it in OPTIONAL_FEATURES.items()}))
     old, new = Calls(await temporal.connect(namespace)), Calls(await cluster.connect(namespace))
@@ -567,7 +580,9 @@ async def test_every_kind_of_run_moves_and_continues_as_it_would_have(temporal, 
     found = []
     for it in runs.values():
         found += differences(*await asyncio.gather(state_of(old, it), state_of(new, it)), it.workflow_id[:20])
-    for it, theirs, ours in zip(continuations, await run_all(continuations, old), await run_all(continuations, new)):
+    for it, theirs, ours in zip(
+        continuations, await run_all(continuations, old), await run_all(continuations, new), strict=True
+    ):
         if theirs != ours:
             found.append(f"{it.__qualname__}: {theirs} became {ours}")
     assert not found, "\n".join(found)

@@ -114,7 +114,7 @@ class MixedLoad:
             ["task-queue", "limit", "set", "--task-queue", QUEUE, "--max", "100"],
             ["workflow-limit", "set", "--type", "Export", "--max", "10"],
         ]:
-            eventually(lambda: cluster.cli(*command), command)
+            eventually(lambda command=command: cluster.cli(*command), command)
         target = {"worker": {"namespace": "default", "taskQueue": QUEUE}}
         cluster.create("CreateNexusEndpoint", spec={"name": "echo", "target": target})
         start = {"workflowId": "scheduled", "workflowType": {"name": "Everything"}, "taskQueue": {"name": QUEUE}}

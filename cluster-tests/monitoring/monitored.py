@@ -7,7 +7,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
-from harness import NODES, ROOT, TIMEOUT, Cluster, eventually
+from harness import NODES, ROOT, TIMEOUT, Cluster, Process, eventually, free_port
 
 ALERTS = ROOT / "scripts" / "deploy" / "monitoring" / "alerts.yaml"
 DASHBOARD = ALERTS.with_name("dashboard.json")
@@ -38,18 +38,12 @@ def promtool(*arguments, **options):
 
 
 class MonitoredCluster(Cluster):
-    """Also has the HTTP and metrics ports, and a dynamic configuration file."""
+    """Also serves metrics, and has a dynamic configuration file."""
 
-    PORT_NAMES = (*Cluster.PORT_NAMES, "http", "metrics", "prometheus")
+    PORT_NAMES = (*Cluster.PORT_NAMES, "metrics")
 
-    def __init__(self, directory):
-        super().__init__(directory)
-        self.dynamic_config = directory / "dynamic.yaml"
-        self.dynamic_config.write_text("history.archivalProcessorArchiveDelay: [{value: 1s}]\n")
-
-    def flags(self, n):
-        ports = {"http-port": self.ports[n]["http"], "metrics-port": self.ports[n]["metrics"]}
-        return super().flags(n) | ports | {"dynamic-config": self.dynamic_config}
+    def __init__(self):
+        super().__init__(dynamic_config="history.archivalProcessorArchiveDelay: [{value: 1s}]\n")
 
     def get(self, n, port, path, key=None, body=None):
         """Returns the status and the body of a response. The default key is the admin's. A JSON `body` is posted."""
@@ -62,7 +56,7 @@ class MonitoredCluster(Cluster):
             return error.code, error.read().decode()
 
 
-class Prometheus:
+class Prometheus(Process):
     """Runs the scrape configuration of docs/operate/monitoring.md and the alert rules, every second."""
 
     def __init__(self, cluster):
@@ -76,17 +70,10 @@ class Prometheus:
         for n in NODES:
             config = config.replace(f"n{n}.example.com:9090", cluster.address(n, "metrics"))
         (directory / "prometheus.yaml").write_text(config.replace("15s", "1s"))
-        self.address = cluster.address(1, "prometheus")
+        self.address = f"127.0.0.1:{free_port()}"
         self.http = cluster.http
         command = ["prometheus", "--config.file=prometheus.yaml", "--storage.tsdb.path=data"]
-        with open(directory / "log", "wb") as log:
-            self.process = subprocess.Popen(
-                [*command, f"--web.listen-address={self.address}"], cwd=directory, stdout=log, stderr=log
-            )
-
-    def stop(self):
-        self.process.kill()
-        self.process.wait()
+        super().__init__([*command, f"--web.listen-address={self.address}"], directory / "log", cwd=directory)
 
     def get(self, path, **parameters):
         """Returns the `data` of a call of the HTTP API. A failure is an assertion, so `eventually` retries it."""

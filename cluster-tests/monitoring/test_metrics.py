@@ -211,7 +211,7 @@ def test_events_count_once_with_bounded_labels(cluster, namespace):
         client.close()
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_the_series_of_a_deleted_namespace_end(cluster, namespace):
     """This takes three rounds of sampling."""
     assert Scrape(cluster).find(namespace=namespace)

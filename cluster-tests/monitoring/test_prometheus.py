@@ -96,7 +96,7 @@ def test_rules_load_and_notice_a_killed_node(cluster, prometheus, load):
     eventually(names_the_node, "the alert's summary")
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_removing_a_dead_node_ends_its_series_and_its_alert(cluster, prometheus, load):
     cluster.kill(3)
     prometheus.wait_for('ALERTS{alertname="BristleconeNodeDown", peer_name="n3"}')

@@ -3,11 +3,9 @@
 import base64
 import json
 import re
-import tempfile
 import urllib.error
 import urllib.request
 from datetime import timedelta
-from pathlib import Path
 
 import grpc
 import pytest
@@ -37,10 +35,10 @@ class TracedCluster(MonitoredCluster):
 
     PORT_NAMES = (*MonitoredCluster.PORT_NAMES, "otlp")
 
-    def __init__(self, directory):
-        super().__init__(directory)
+    def __init__(self):
+        super().__init__()
         self.receiver = Receiver(self.certs, self.ports[1]["otlp"], self.ports[2]["otlp"])
-        self.headers_file = directory / "otlp-headers"
+        self.headers_file = self.directory / "otlp-headers"
         self.headers_file.write_text(f"x-key={self.receiver.key}\n")
         self.identity = self.certs / "clients" / "admin.crt", self.certs / "clients" / "admin.key"
         credentials = grpc.ssl_channel_credentials((self.certs / "ca.crt").read_bytes())
@@ -123,21 +121,18 @@ class TracedCluster(MonitoredCluster):
         return float(re.search(rf"^{name} (\S+)$", self.get(n, "metrics", "/metrics")[1], re.MULTILINE)[1])
 
     def log(self, n):
-        return (self.directory / f"n{n}.log").read_text()
+        return self.log_file(n).read_text()
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    with tempfile.TemporaryDirectory(prefix="traces-") as directory:
-        cluster = TracedCluster(Path(directory))
-        try:
-            cluster.receiver.start()
-            cluster.start_all()
+    cluster = TracedCluster()
+    cluster.receiver.start()
+    try:
+        with cluster:
             yield cluster
-        finally:
-            for n in NODES:
-                cluster.kill(n)
-            cluster.receiver.stop()
+    finally:
+        cluster.receiver.stop()
 
 
 @pytest.fixture(autouse=True)
@@ -307,7 +302,9 @@ def test_the_sdks_interceptor_is_enough(cluster):
     ]:
         wanted = (attributes | {"temporalWorkflowID": queue}).items()
         eventually(
-            lambda: any(span.name == name and wanted <= span.attributes.items() for span in children(parent)),
+            lambda name=name, wanted=wanted, parent=parent: any(
+                span.name == name and wanted <= span.attributes.items() for span in children(parent)
+            ),
             f"{name} under {parent}",
         )
 
@@ -393,6 +390,6 @@ def test_export_resumes_with_rotated_credentials_after_an_outage(cluster):
     receiver.start()
     for n in (1, 2):
         cluster.await_export(n)
-        eventually(lambda: cluster.metric(n, "trace_spans_exported") > 0, "the metric")
-        eventually(lambda: "trace export resumed" in cluster.log(n), "the log line")
+        eventually(lambda n=n: cluster.metric(n, "trace_spans_exported") > 0, "the metric")
+        eventually(lambda n=n: "trace export resumed" in cluster.log(n), "the log line")
         assert "failed to export spans" in cluster.log(n)

@@ -4,7 +4,7 @@ import os
 import sys
 import traceback
 from collections.abc import Awaitable
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from temporalio import workflow
 
@@ -34,7 +34,7 @@ class Account:
 
 
 def fail(what: str) -> None:
-    print(f"{what}\n{datetime.now(timezone.utc):%T.%f} FAILED", file=sys.stderr, flush=True)
+    print(f"{what}\n{datetime.now(UTC):%T.%f} FAILED", file=sys.stderr, flush=True)
     os._exit(1)
 
 

@@ -1,32 +1,34 @@
-"""Fixtures and helpers for tests against a running three-node cluster. Clients use node 2 and workers use node 3."""
+"""Fixtures and helpers for tests on a shared three-node cluster. Clients use node 2 and workers use node 3."""
 
 import asyncio
-import contextlib
 import functools
 import inspect
-import itertools
 import json
-import os
-import socket
 import subprocess
-import time
 import uuid
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 from temporalio.client import Client
 from temporalio.service import RPCError
-from temporalio.testing import WorkflowEnvironment
-from temporalio.worker import Worker
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+from temporalio.worker.workflow_sandbox import SandboxRestrictions
 
 import activities
+import harness
 import workflows
+from harness import PROGRAM, Cluster, eventually, node_ports
 
-NODES = os.environ.get("BRISTLECONE_NODES", "127.0.0.1:7233,127.0.0.1:7333,127.0.0.1:7433").split(",")
-CLUSTER = Path(__file__).parents[3] / "scripts" / "cluster"
-TARGET = Path(os.environ.get("CARGO_TARGET_DIR", CLUSTER.parents[1] / "target"))
-PROGRAM = os.environ.get("BRISTLECONE_BIN", str(TARGET / "release" / "bristlecone"))
+# Allocated before the cluster starts, so that tests can use the addresses as constants.
+PORTS = {n: node_ports() for n in (1, 2, 3)}
+NODES = [f"127.0.0.1:{ports['api']}" for ports in PORTS.values()]
+HTTP_ADDRESS = f"127.0.0.1:{PORTS[3]['http']}"
+FEATURES = (
+    "frontend.WorkflowPauseEnabled",
+    "frontend.workflowRulesAPIsEnabled",
+    "frontend.enableCancelWorkerPollsOnShutdown",
+    "frontend.WorkflowTimeSkippingEnabled",
+)
 
 # Default test timeout in seconds. A test overrides it with its `timeout_seconds` attribute.
 TEST_TIMEOUT = 120
@@ -35,12 +37,11 @@ SETTLE_TIMEOUT = 210
 # Seconds without a change after which the cluster counts as settled. Nodes choose task queue brokers twice a second.
 SETTLE_QUIET_PERIOD = 1.5
 
-# Ports for the servers that tests start. They are below the ephemeral range, so that no other socket takes one first.
-PORTS = range(16_000, 17_000)
-port_numbers = itertools.count(os.getpid() * 101)
+# Here, an error in a condition fails the test at once.
+until = functools.partial(harness.until, seconds=60, interval=0.05, retry_on=())
 
-# The `scripts/cluster` commands that the current test has run.
-cluster_commands = []
+# For each run, the sandbox imports the test module that defines the workflow. It must not import these again.
+SandboxRestrictions.default.passthrough_modules.update({"conftest", "harness"})
 
 
 def pytest_collection_modifyitems(items):
@@ -60,6 +61,15 @@ def with_timeout(test, seconds):
 
     assert inspect.iscoroutinefunction(test), test
     return wrapper
+
+
+@pytest.fixture(scope="session")
+def cluster():
+    """The `harness.Cluster` whose addresses are `NODES`."""
+    settings = ",".join(f"{feature}=true" for feature in FEATURES)
+    with Cluster(is_secured=False, ports=PORTS, flags={"set": settings}) as cluster:
+        yield cluster
+        cluster.verify_visibility()
 
 
 @pytest.fixture
@@ -87,6 +97,8 @@ def name():
 def make_worker(client, queue, **options):
     # Cancellation arrives in heartbeat responses. By default, heartbeats are sent at 80% of their timeout.
     options["max_heartbeat_throttle_interval"] = timedelta(milliseconds=200)
+    # The sandbox tests nothing of the server, and imports the workflows again for each run.
+    options.setdefault("workflow_runner", UnsandboxedWorkflowRunner())
     return Worker(client, task_queue=queue, workflows=workflows.ALL, activities=activities.ALL, **options)
 
 
@@ -95,36 +107,6 @@ async def worker(worker_client, name):
     """A worker on node 3 that polls the task queue `name`."""
     async with make_worker(worker_client, name) as worker:
         yield worker
-
-
-def free_port():
-    """Returns an unused port. Successive calls return different ports."""
-    while True:
-        port = PORTS[next(port_numbers) % len(PORTS)]
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
-
-
-async def start_dev_server(**options):
-    """Starts a development server."""
-    return await launch(functools.partial(WorkflowEnvironment.start_local, dev_server_existing_path=PROGRAM, **options))
-
-
-async def launch(start):
-    """Starts a test environment. The SDK waits only 5 s for it, which a stall can exceed, so this tries again."""
-    for _ in range(2):
-        try:
-            return await start()
-        except RuntimeError as error:
-            if "did not start within" not in str(error):
-                raise
-    return await start()
-
-
-def cluster(*command):
-    """Runs scripts/cluster. BRISTLECONE_CLUSTER_DIR selects the cluster."""
-    cluster_commands.append(command)
-    subprocess.run([CLUSTER, *command], check=True, timeout=60)
 
 
 def settled_terms():
@@ -141,29 +123,25 @@ def settled_terms():
 
 def wait_until_settled():
     """Blocks until the cluster is healthy and leaders have stopped moving. Returns each shard's Raft term."""
-    deadline = time.monotonic() + SETTLE_TIMEOUT
     previous = None
-    while (terms := settled_terms()) is None or terms != previous:
-        assert time.monotonic() < deadline, "the cluster did not settle"
-        previous = terms
-        time.sleep(SETTLE_QUIET_PERIOD if terms else 0.25)
-    return terms
+
+    def unchanged_terms():
+        nonlocal previous
+        earlier, previous = previous, settled_terms()
+        return previous == earlier and previous
+
+    return eventually(unchanged_terms, "the cluster to settle", seconds=SETTLE_TIMEOUT, interval=SETTLE_QUIET_PERIOD)
 
 
 @pytest.fixture(autouse=True)
-def leave_cluster_settled():
-    """Keeps the leadership transfers that follow a node restart out of the next test."""
+def leave_cluster_settled(cluster):
+    """Keeps a node that is down, and the leadership transfers that follow a restart, out of the next test."""
+    before = dict(cluster.processes)
     yield
-    if cluster_commands:
-        cluster_commands.clear()
+    if cluster.processes != before:
+        for n in before:
+            cluster.start(n)
         wait_until_settled()
-
-
-async def until(condition, seconds=60):
-    """Waits until an async condition holds."""
-    async with asyncio.timeout(seconds):
-        while not await condition():
-            await asyncio.sleep(0.05)
 
 
 async def tolerating(status, call):

@@ -10,7 +10,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from temporalio import activity, workflow
 from temporalio.api.taskqueue.v1 import TaskQueue
@@ -51,7 +51,7 @@ class Steps:
 
 def fail(what: str) -> None:
     counts["failures"] += 1
-    print(f"{datetime.now(timezone.utc):%T.%f} Python: {what}", file=sys.stderr)
+    print(f"{datetime.now(UTC):%T.%f} Python: {what}", file=sys.stderr)
 
 
 def count_attempts(metrics: MetricBuffer) -> None:

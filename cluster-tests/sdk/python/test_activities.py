@@ -1,14 +1,12 @@
 """Workflow activities: results, retries, timeouts, heartbeats, cancellation and asynchronous completion."""
 
-import asyncio
-
 import pytest
 from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import ActivityError, ApplicationError
 
 import activities
 from conftest import until
-from workflows import AwaitsAsyncCompletion, CancelsActivity, Greeting, Retries, Timeouts, FanOut
+from workflows import AwaitsAsyncCompletion, CancelsActivity, FanOut, Greeting, Retries, Timeouts
 
 
 async def test_runs_a_workflow_with_one_activity(client, worker, name):
@@ -40,7 +38,7 @@ async def test_cancelling_an_activity(client, worker, name, kind):
 
 async def test_completion_by_token(client, worker, name):
     handle = await client.start_workflow(AwaitsAsyncCompletion.run, name, id=name, task_queue=name)
-    await until(lambda: asyncio.sleep(0, name in activities.waiting))
+    await until(lambda: name in activities.waiting)
     activity_handle = client.get_async_activity_handle(task_token=activities.waiting[name])
     await activity_handle.heartbeat("still there")
     await activity_handle.complete("done")
@@ -49,7 +47,7 @@ async def test_completion_by_token(client, worker, name):
 
 async def test_completion_by_id(client, worker, name):
     handle = await client.start_workflow(AwaitsAsyncCompletion.run, name, id=name, task_queue=name)
-    await until(lambda: asyncio.sleep(0, name in activities.waiting))
+    await until(lambda: name in activities.waiting)
     activity_handle = client.get_async_activity_handle(workflow_id=name, run_id=handle.result_run_id, activity_id=name)
     await activity_handle.heartbeat("still there")
     description = await handle.describe()
@@ -60,7 +58,7 @@ async def test_completion_by_id(client, worker, name):
 
 async def test_asynchronous_failure_fails_the_activity(client, worker, name):
     handle = await client.start_workflow(AwaitsAsyncCompletion.run, name, id=name, task_queue=name)
-    await until(lambda: asyncio.sleep(0, name in activities.waiting))
+    await until(lambda: name in activities.waiting)
     activity_handle = client.get_async_activity_handle(workflow_id=name, run_id=handle.result_run_id, activity_id=name)
     await activity_handle.fail(ApplicationError("from outside", non_retryable=True))
     with pytest.raises(WorkflowFailureError) as failure:

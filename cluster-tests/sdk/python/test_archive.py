@@ -12,7 +12,8 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Replayer
 
 import workflows
-from conftest import PROGRAM, make_worker, rpc_error, start_dev_server, until
+from conftest import make_worker, rpc_error, until
+from harness import PROGRAM, start_dev_server
 from test_examples import output_of, running
 
 SETTINGS = [
@@ -70,7 +71,7 @@ async def test_archived_workflows_are_shown_listed_exported_and_replayed(name, t
         histories = {handle.id: await handle.fetch_history() for handle in handles}
         await temporal(f"{update} --retention 1s")
         for handle in handles:
-            await until(lambda: is_purged(handle))
+            await until(lambda handle=handle: is_purged(handle))
             assert await handle.fetch_history() == histories[handle.id]
 
         # An SDK sets skip_archival while it waits for a result, and an id without a run id means a current workflow.

@@ -7,7 +7,7 @@ from temporalio.client import Client
 from temporalio.worker import Replayer
 
 import workflows
-from conftest import NODES, cluster, make_worker, until
+from conftest import NODES, make_worker, until
 from workflows import Greeting, LocalActivities, Parent, Sequence, Timers
 
 
@@ -38,7 +38,7 @@ async def test_each_node_serves_clients_and_workers(clients, name):
             assert result == f"Hello, {index}!"
 
 
-async def test_worker_reconnects_after_its_node_is_killed(client, name):
+async def test_worker_reconnects_after_its_node_is_killed(cluster, client, name):
     """Kills and restarts node 3, the worker's only address. Meanwhile a second worker on node 1 takes over."""
     expected = [f"Hello, {n}!" for n in range(30)]
     async with make_worker(await Client.connect(NODES[2]), name):
@@ -54,13 +54,13 @@ async def test_worker_reconnects_after_its_node_is_killed(client, name):
             return all(len(history.events) > 20 for history in histories)
 
         await until(in_progress)
-        await asyncio.to_thread(cluster, "kill", "3")
+        await asyncio.to_thread(cluster.kill, 3)
         try:
             async with make_worker(await Client.connect(NODES[0]), name):
                 late = await client.start_workflow(Sequence.run, 5, id=f"{name}-late", task_queue=name)
                 assert await late.result() == expected[:5]
         finally:
-            await asyncio.to_thread(cluster, "start", "3")
+            await asyncio.to_thread(cluster.restart, 3)
         # Only the worker on node 3 is left, so progress proves that it has reconnected.
         assert await asyncio.gather(*[handle.result() for handle in handles]) == [expected] * 10
         after = await client.execute_workflow(Greeting.run, "after", id=f"{name}-after", task_queue=name)

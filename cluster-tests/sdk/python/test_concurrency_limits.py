@@ -13,7 +13,8 @@ from temporalio.common import Priority
 from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import NODES, PROGRAM, rpc_error, until
+from conftest import NODES, rpc_error, until
+from harness import PROGRAM
 
 
 class Meter:

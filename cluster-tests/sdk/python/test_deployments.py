@@ -9,7 +9,8 @@ from temporalio.api.workflowservice import v1 as messages
 from temporalio.service import RPCError
 from temporalio.service import RPCStatusCode as Code
 
-from conftest import free_port, rpc_error, tolerating, until
+from conftest import rpc_error, tolerating, until
+from harness import free_port
 from test_rollout import versioned_worker
 from test_settings import counter, server
 

@@ -6,7 +6,8 @@ from datetime import timedelta
 from temporalio import activity, workflow
 from temporalio.worker import Worker
 
-from conftest import make_worker, start_dev_server
+from conftest import make_worker
+from harness import start_dev_server
 from test_updates import completed_tasks, reset
 from workflows import Account
 

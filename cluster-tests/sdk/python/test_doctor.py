@@ -1,23 +1,19 @@
 """`bristlecone doctor` on healthy and broken clusters and machines, and the secrets that its bundle must not hold."""
 
 import base64
-import contextlib
 import json
-import os
 import signal
 import socket
 import struct
 import subprocess
 import tarfile
-import time
-from pathlib import Path
 
 import pytest
-from temporalio.client import Client, TLSConfig
 
-from conftest import NODES, PROGRAM, free_port, start_dev_server
+from conftest import NODES
+from harness import PROGRAM, ROOT, Cluster, eventually, free_port, inherited_variables, start_dev_server
 
-PRELOADS = Path(__file__).parents[2] / "src" / "preload"
+PRELOADS = ROOT / "cluster-tests" / "src" / "preload"
 CANARY = "canary"
 DAY = 86_400
 DYNAMIC_CONFIG = f"""
@@ -26,8 +22,8 @@ component.nexusoperations.callback.endpoint.template: [{{value: "https://host/{C
 {CANARY}.unknown: [{{value: {CANARY}}}]
 """
 ISSUER = f'[[jwt]]\nissuer = "https://127.0.0.1:1/{CANARY}"\naudience = "{CANARY}"\n'
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("TEMPORAL_", "BRISTLECONE_"))}
-ENVIRONMENT |= {"AWS_SECRET_ACCESS_KEY": CANARY, "OTEL_EXPORTER_OTLP_HEADERS": f"authorization={CANARY}"}
+SECRETS = {"AWS_SECRET_ACCESS_KEY": CANARY, "OTEL_EXPORTER_OTLP_HEADERS": f"authorization={CANARY}"}
+ENVIRONMENT = inherited_variables() | SECRETS
 
 
 def run(*arguments, environment=None, open_files=None):
@@ -58,11 +54,18 @@ class Report:
 
 def report_until(condition, *arguments, **options):
     """Runs `doctor` until its report meets a condition, because a stall can fail any check once."""
-    deadline = time.monotonic() + 90
-    while not condition(report := Report(*arguments, **options)):
-        assert time.monotonic() < deadline, report
-        time.sleep(0.1)
-    return report
+    reports = []
+
+    def is_met():
+        reports.append(Report(*arguments, **options))
+        return condition(reports[-1])
+
+    try:
+        eventually(is_met, "a matching report", retry_on=())
+    except AssertionError as error:
+        error.add_note(f"the last report: {reports[-1:]}")
+        raise
+    return reports[-1]
 
 
 def fails_to_connect(text, *arguments):
@@ -113,53 +116,35 @@ def skewed(directory, seconds):
     return preload("skew", directory, SKEW_FILE=path)
 
 
-class Cluster:
+class Examined(Cluster):
     """Three secured nodes with secrets in their settings. Node 3 has a setting of its own, and few file descriptors."""
 
-    def __init__(self, directory, stack):
-        self.directory, self.certs = directory, directory / "certs"
-        assert run("cert", "init", "--dir", self.certs).returncode == 0
+    PORT_NAMES = ("api", "internal", "metrics")
+
+    def __init__(self):
+        super().__init__(dynamic_config=DYNAMIC_CONFIG)
         assert run("backup", "generate-key", self.certs / "backup-key").returncode == 0
-        (directory / "auth.toml").write_text(ISSUER)
-        (directory / "dynamic.yaml").write_text(DYNAMIC_CONFIG)
-        self.ports = {n: [free_port() for _ in range(3)] for n in (1, 2, 3)}
-        self.address = f"127.0.0.1:{self.ports[1][0]}"
-        self.anonymous = ["--address", self.address, "--tls-ca-path", self.certs / "ca.crt"]
+        (self.certs / "auth.toml").write_text(ISSUER)
+        self.anonymous = ["--address", self.address(), "--tls-ca-path", self.certs / "ca.crt"]
         self.admin = [*self.anonymous, "--api-key-file", self.certs / "admin-key"]
-        self.nodes = {n: self.start(n, stack) for n in self.ports}
 
     def flags(self, n):
-        api, internal, metrics = self.ports[n]
-        flags = {
-            "node-name": f"n{n}",
-            "listen": f"127.0.0.1:{api}",
-            "internal-listen": f"127.0.0.1:{internal}",
-            "bootstrap-expect": 3,
-            "join": ",".join(f"127.0.0.1:{ports[1]}" for ports in self.ports.values()),
-            "tls-dir": self.certs,
-            "auth-config": self.directory / "auth.toml",
-            "admin-key-file": self.certs / "admin-key",
-            "join-token-file": self.certs / "join-token",
+        flags = super().flags(n) | {
             "backup-key-file": self.certs / "backup-key",
-            "dynamic-config": self.directory / "dynamic.yaml",
             "archival-uri": f"file://{self.directory}/{CANARY}",
             "otlp-endpoint": f"http://127.0.0.1:1/{CANARY}",
             "otlp-protocol": "http/protobuf",
         }
-        flags |= {"set": "limit.maxIDLength=500"} if n == 3 else {"metrics-port": metrics}
-        return [f"--{name}={value}" for name, value in flags.items()]
+        return flags | ({"set": "limit.maxIDLength=500", "metrics-port": None} if n == 3 else {"set": None})
 
-    def start(self, n, stack):
-        command = [PROGRAM, "start", f"--data-dir={self.directory}/n{n}", *self.flags(n)]
-        environment = ENVIRONMENT | (skewed(self.directory, 0) if n == 3 else {})
-        log = stack.enter_context(open(self.directory / f"n{n}.log", "w"))
-        node = stack.enter_context(subprocess.Popen(limited(command, n == 3 and 1024), env=environment, stderr=log))
-        stack.callback(node.kill)
-        return node
+    def command(self, n):
+        return limited(super().command(n), n == 3 and 1024)
 
-    def kill(self, n):
-        self.nodes[n].kill()
-        self.nodes[n].wait()
+    def environment(self, n):
+        return ENVIRONMENT | (skewed(self.directory, 0) if n == 3 else {})
+
+    def serves(self):
+        return report_until(lambda report: report.code == 0, *self.admin)
 
     def secrets(self):
         """Returns the long lines of the files with keys and tokens, and the canary, as text and in base64."""
@@ -169,11 +154,9 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(tmp_path):
-    with contextlib.ExitStack() as stack:
-        cluster = Cluster(tmp_path, stack)
-        report_until(lambda report: report.code == 0, *cluster.admin)
-        yield cluster
+def examined():
+    with Examined() as examined:
+        yield examined
 
 
 async def test_a_healthy_cluster_and_a_development_server_have_no_failure():
@@ -189,49 +172,48 @@ async def test_a_healthy_cluster_and_a_development_server_have_no_failure():
         fails_to_connect("does not use TLS", "--address", address, "--tls")
 
 
-async def test_finds_the_faults_of_a_cluster_and_keeps_its_secrets(cluster, tmp_path):
+async def test_finds_the_faults_of_a_cluster_and_keeps_its_secrets(examined, tmp_path):
     def has_found_node_3(report):
         differs = report.has("settings", "warning", "limit.maxIDLength differs: default on n1, n2; 500 on n3")
         return differs and report.has("open-files", "warning", "limit 1024", node="n3")
 
-    report = report_until(has_found_node_3, *cluster.admin)
+    report = report_until(has_found_node_3, *examined.admin)
     for name in ["security", "api-certificate", "node-certificate", "node-ca"]:
         assert report.has(name, "ok", node="n3"), report
-    check_access(cluster)
-    await check_bundle(cluster, tmp_path / "bundle.tar.gz")
-    running = Report("--data-dir", tmp_path / "n1", "--", *cluster.flags(1))
-    assert running.has("data-directory", "warning", f"in use by process {cluster.nodes[1].pid}"), running
+    check_access(examined)
+    await check_bundle(examined, tmp_path / "bundle.tar.gz")
+    running = Report("--data-dir", examined.data_dir(1), "--", *examined.arguments(1))
+    assert running.has("data-directory", "warning", f"in use by process {examined.processes[1].pid}"), running
 
     def blames_only_node_3(report):
         return report.has("clock", "failed", "ahead of", node="n3") and not report.has("clock", "failed", node="n1")
 
-    skewed(tmp_path, 5)
-    assert report_until(blames_only_node_3, *cluster.admin).code in (2, 4)
+    skewed(examined.directory, 5)
+    assert report_until(blames_only_node_3, *examined.admin).code in (2, 4)
 
-    cluster.kill(2)
-    cluster.kill(3)
-    report = report_until(lambda report: report.code == 4 and report.has("peers", "warning", node="n1"), *cluster.admin)
+    examined.kill(2)
+    examined.kill(3)
+    report = report_until(
+        lambda report: report.code == 4 and report.has("peers", "warning", node="n1"), *examined.admin
+    )
     assert report.has("cluster", "failed", "uorum") and report.has("measurements", "failed", node="n2"), report
     outage = tmp_path / "outage.tar.gz"
-    bundle_until(lambda files: len(missing_parts(files, "no response")) >= 2, outage, *cluster.admin)
-    check_stopped_node(cluster, tmp_path / "n2")
+    bundle_until(lambda files: len(missing_parts(files, "no response")) >= 2, outage, *examined.admin)
+    check_stopped_node(examined, examined.data_dir(2))
 
 
-def check_access(cluster):
+def check_access(examined):
     fails_to_connect("refused", "--address", "127.0.0.1:1")
-    fails_to_connect("requires TLS", "--address", cluster.address)
-    fails_to_connect("unknown CA", "--address", cluster.address, "--tls")
-    fails_to_connect("credentials", *cluster.anonymous, "--api-key", "wrong")
-    while (created := run("auth", "key", "create", "reader", "--cluster", "--role=read", *cluster.admin)).returncode:
-        print(created.stderr)
-    reader = [*cluster.anonymous, "--api-key", created.stdout.strip()]
+    fails_to_connect("requires TLS", "--address", examined.address())
+    fails_to_connect("unknown CA", "--address", examined.address(), "--tls")
+    fails_to_connect("credentials", *examined.anonymous, "--api-key", "wrong")
+    reader = [*examined.anonymous, "--api-key", examined.create_key("reader", "read")]
     report = report_until(lambda report: report.has("measurements", "failed", "permission denied"), *reader)
     assert report.has("versions", "ok"), report
 
 
-async def check_bundle(cluster, bundle):
-    tls = TLSConfig(server_root_ca_cert=(cluster.certs / "ca.crt").read_bytes())
-    client = await Client.connect(cluster.address, tls=tls, api_key=(cluster.certs / "admin-key").read_text().strip())
+async def check_bundle(examined, bundle):
+    client = await examined.connect()
     workflow = await client.start_workflow(CANARY, CANARY * 9, id=CANARY, task_queue=CANARY, memo={CANARY: CANARY})
     await workflow.signal(CANARY, CANARY * 9)
 
@@ -241,27 +223,27 @@ async def check_bundle(cluster, bundle):
         has_warning = len(warnings) == 3 and "exceeds a size warning threshold" in "".join(warnings)
         return has_warning and "service_requests" in "".join(metrics) and missing_parts(files, "--metrics-port")
 
-    files = bundle_until(is_complete, bundle, *cluster.admin)
-    assert CANARY in (cluster.directory / "n1.log").read_text(), "the log itself has what the bundle leaves out"
-    assert not [(name, secret) for name, text in files.items() for secret in cluster.secrets() if secret in text]
+    files = bundle_until(is_complete, bundle, *examined.admin)
+    assert CANARY in examined.log_file(1).read_text(), "the log itself has what the bundle leaves out"
+    assert not [(name, secret) for name, text in files.items() for secret in examined.secrets() if secret in text]
     assert "tokenKey" not in files["cluster-status.json"]
     assert sum("limit.blobSize.warn" in text for name, text in files.items() if name.endswith("node.json")) == 3
     manifest = json.loads(files.pop("manifest.json"))
     assert sorted(manifest["files"]) == sorted(files), manifest
     before = bundle.read_bytes()
-    again = run("doctor", *cluster.admin, "--bundle", bundle)
+    again = run("doctor", *examined.admin, "--bundle", bundle)
     assert (again.returncode, bundle.read_bytes(), bundle.stat().st_mode & 0o777) == (1, before, 0o600), again
 
 
-def check_stopped_node(cluster, data):
+def check_stopped_node(examined, data):
     def check(condition, *flags, **options):
-        report_until(condition, "--data-dir", data, "--", *cluster.flags(2), *flags, **options)
+        report_until(condition, "--data-dir", data, "--", *examined.arguments(2), *flags, **options)
 
     before = snapshot(data)
     check(lambda report: report.code == 0 and report.has("data-directory", "ok", "at feature level"))
     for days, status, text in [(-30, "failed", "not valid"), (350, "warning", "in"), (999, "failed", "expired")]:
-        clock = skewed(cluster.directory, days * DAY)
-        check(lambda report: report.has("api-certificate", status, text), environment=clock)
+        clock = skewed(examined.directory, days * DAY)
+        check(lambda report, status=status, text=text: report.has("api-certificate", status, text), environment=clock)
     check(lambda report: report.has("data-directory", "failed", "feature level"), "--feature-level-max=1")
     assert snapshot(data) == before
     (data / "identity").write_bytes((data / "identity").read_bytes()[:-1])
@@ -289,10 +271,10 @@ async def test_checks_a_machine_before_its_first_start(tmp_path):
     report_until(lambda report: report.has("file-system", "warning", "tmpfs"), "--data-dir", "/dev/shm")
 
 
-@pytest.mark.full
-async def test_a_node_or_disk_that_hangs_does_not_stop_the_checks(cluster, tmp_path):
+@pytest.mark.long
+async def test_a_node_or_disk_that_hangs_does_not_stop_the_checks(examined, tmp_path):
     hanging_disk = preload("slow_probe", tmp_path, PROBE_DELAY_MS=3_600_000)
     assert Report("--data-dir", tmp_path / "new", environment=hanging_disk).has("fsync", "failed", "not finished")
-    cluster.nodes[2].send_signal(signal.SIGSTOP)
-    report = report_until(lambda report: report.has("peers", "warning", "not n2", node="n3"), *cluster.admin)
+    examined.processes[2].send_signal(signal.SIGSTOP)
+    report = report_until(lambda report: report.has("peers", "warning", "not n2", node="n3"), *examined.admin)
     assert report.has("measurements", "failed", node="n2"), report

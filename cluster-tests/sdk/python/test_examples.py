@@ -5,13 +5,13 @@ import contextlib
 import os
 import shutil
 import sys
-from pathlib import Path
 
 import pytest
 
-from conftest import NODES, PROGRAM, cluster, start_dev_server, until
+from conftest import NODES, until
+from harness import PROGRAM, ROOT, start_dev_server
 
-EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
+EXAMPLES = ROOT / "docs" / "examples"
 
 
 @contextlib.asynccontextmanager
@@ -44,21 +44,6 @@ async def cli_example(script):
             yield server.client, await output_of(shell)
 
 
-async def test_failover_demo_finishes_after_the_workers_node_is_killed():
-    demo = (sys.executable, "-u", EXAMPLES / "steps.py")
-    async with running(*demo, "worker", NODES[0]) as worker, running(*demo, "client", NODES[1], "8") as client:
-        while (line := await worker.stdout.readline()) != b"step 2\n":
-            assert line, "the worker exited"
-        await asyncio.to_thread(cluster, "kill", "1")
-        await asyncio.to_thread(cluster, "start", "1")
-        # Not the exit status: the SDK's native threads can abort the interpreter while it finalizes.
-        assert await client.stdout.readline() == b"36\n"
-
-
-# A task that was handed to the killed node's poll is retried only after its timeout.
-test_failover_demo_finishes_after_the_workers_node_is_killed.timeout_seconds = 180
-
-
 async def test_first_workflow():
     env = os.environ | {"TEMPORAL_ADDRESS": NODES[0]}
     async with running(sys.executable, EXAMPLES / "python" / "hello.py", env=env) as hello:
@@ -82,5 +67,7 @@ async def test_schedule_commands():
 
 
 async def test_configuration_files_are_valid():
-    async with running(PROGRAM, "config", "validate", EXAMPLES / "node.toml", EXAMPLES / "dynamic-config.yaml") as check:
+    async with running(
+        PROGRAM, "config", "validate", EXAMPLES / "node.toml", EXAMPLES / "dynamic-config.yaml"
+    ) as check:
         await output_of(check)

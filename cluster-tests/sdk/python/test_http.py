@@ -1,21 +1,18 @@
 """The JSON API on the HTTP port."""
 
-import asyncio
 import base64
 import http.client
 import json
-import os
 import re
 from urllib.parse import quote, urlencode
 
-from conftest import until
+from conftest import HTTP_ADDRESS, TEST_TIMEOUT, until
 
-ADDRESS = os.environ.get("BRISTLECONE_HTTP_ADDRESS", "127.0.0.1:7443")
 DEFAULT = "/api/v1/namespaces/default"
 
 
 def send(method, path, body, headers):
-    connection = http.client.HTTPConnection(ADDRESS, timeout=60)
+    connection = http.client.HTTPConnection(HTTP_ADDRESS, timeout=60)
     try:
         connection.request(method, path, json.dumps(body) if isinstance(body, dict) else body, headers)
         response = connection.getresponse()
@@ -28,9 +25,12 @@ async def call_raw(path, body=None, method=None, **headers):
     """Returns the status and the text of a response. Retries while a shard has no leader."""
     headers = {name.replace("_", "-"): value for name, value in headers.items()}
     method = method or ("GET" if body is None else "POST")
-    while (response := await asyncio.to_thread(send, method, path, body, headers))[0] == 503:
-        await asyncio.sleep(0.1)
-    return response
+
+    def final_response():
+        response = send(method, path, body, headers)
+        return response[0] != 503 and response
+
+    return await until(final_response, seconds=TEST_TIMEOUT)
 
 
 async def call(*arguments, **options):

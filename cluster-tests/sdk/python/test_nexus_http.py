@@ -6,7 +6,6 @@ Requests go to node 3, polls to node 1 and results to node 2, so every task cros
 import asyncio
 import http.client
 import json
-import os
 import re
 from dataclasses import dataclass
 from datetime import timedelta
@@ -24,13 +23,13 @@ from temporalio.client import WorkflowFailureError
 from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import free_port, rpc_error, until
+from conftest import HTTP_ADDRESS, TEST_TIMEOUT, rpc_error, until
+from harness import free_port
 from test_deployments import Api
 from test_nexus_endpoints import UNKNOWN, to_queue, to_url
 from test_nexus_operations import create_endpoint, delete_endpoint
 from test_settings import counter, server
 
-ADDRESS = os.environ.get("BRISTLECONE_HTTP_ADDRESS", "127.0.0.1:7443")
 JSON = {"content-type": "application/json"}
 NEW_FAILURES = {"temporal-nexus-failure-support": "true"}
 LINK_URL = "temporal:///namespaces/n/workflows/w/r/history?eventType=TimerFired&referenceType=EventReference"
@@ -49,7 +48,7 @@ class Reply:
         return self.status, json.loads(self.body)["message"]
 
 
-async def post(path, body=b"", headers=None, method="POST", address=ADDRESS):
+async def post(path, body=b"", headers=None, method="POST", address=HTTP_ADDRESS):
     """Sends a request, and repeats it while an election makes the node unavailable."""
 
     def send():
@@ -61,9 +60,11 @@ async def post(path, body=b"", headers=None, method="POST", address=ADDRESS):
         finally:
             connection.close()
 
-    while (reply := await asyncio.to_thread(send)).status == 503:
-        await asyncio.sleep(0.1)
-    return reply
+    def final_reply():
+        reply = send()
+        return reply.status != 503 and reply
+
+    return await until(final_reply, seconds=TEST_TIMEOUT)
 
 
 class Handler:

@@ -32,7 +32,8 @@ from temporalio.exceptions import ApplicationError, CancelledError, NexusOperati
 from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import free_port, rpc_error, tolerating, until
+from conftest import rpc_error, tolerating, until
+from harness import free_port
 from test_settings import server
 
 
@@ -113,9 +114,11 @@ async def create_endpoint(client, spec):
     creation = operators.create_nexus_endpoint(CreateNexusEndpointRequest(spec=spec), retry=True)
     await tolerating(RPCStatusCode.ALREADY_EXISTS, creation)
     request = ListNexusEndpointsRequest(name=spec.name)
-    while not (found := (await operators.list_nexus_endpoints(request, retry=True)).endpoints):
-        await asyncio.sleep(0.05)
-    return found[0]
+
+    async def found():
+        return (await operators.list_nexus_endpoints(request, retry=True)).endpoints
+
+    return (await until(found))[0]
 
 
 async def delete_endpoint(client, endpoint_id):
@@ -235,7 +238,7 @@ async def test_each_attempt_resolves_the_endpoint(client, name, shop):
         caller = await call(client, name, spec.name, "echo", text)
 
         async def says_why():
-            return any("template\" is unset" in it.last_attempt_failure.message for it in await pending(caller))
+            return any('template" is unset' in it.last_attempt_failure.message for it in await pending(caller))
 
         await until(says_why)
         return created, caller

@@ -2,10 +2,8 @@
 
 import asyncio
 import json
-import os
 import subprocess
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
@@ -62,7 +60,8 @@ from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from conftest import CLUSTER, NODES, PROGRAM, cluster, rpc_error, until, wait_until_settled
+from conftest import NODES, rpc_error, until, wait_until_settled
+from harness import PROGRAM
 
 
 @activity.defn
@@ -137,7 +136,7 @@ async def wait_for_namespace_removal(client, seconds, **selector):
             return error.status == RPCStatusCode.NOT_FOUND
         return False
 
-    await until(is_removed, seconds)
+    await until(is_removed, seconds=seconds)
 
 
 async def test_pause_and_unpause(client, clients, worker_client, name):
@@ -279,7 +278,7 @@ async def wait_for_batch(client, job_id, seconds=60):
             assert error.status == RPCStatusCode.UNAVAILABLE, error
             return False
 
-    await until(has_ended, seconds)
+    await until(has_ended, seconds=seconds)
     return await describe_batch(client, job_id)
 
 
@@ -445,17 +444,17 @@ async def test_stops_a_running_batch(client, name):
     assert await running() > 0, "the job ran to its end"
 
 
-@pytest.mark.full
-async def test_batch_signals_each_workflow_once_despite_node_kills(clients, name):
+@pytest.mark.long(rotates=False)
+async def test_batch_signals_each_workflow_once_despite_node_kills(cluster, clients, name):
     """Kills each node in turn while a job signals 1,000 workflows. Each workflow must be signalled exactly once."""
     count = 1000
     client = clients[1]
     handles = await start_many(client, name, count)
     signal = BatchOperationSignal(signal="hello", identity="me")
     await start_batch_when_idle(client, name, visibility_query=f"TaskQueue='{name}'", signal_operation=signal)
-    for node, other in (("1", clients[1]), ("2", clients[2]), ("3", clients[0])):
+    for node, other in ((1, clients[1]), (2, clients[2]), (3, clients[0])):
 
-        async def job_is_reachable():
+        async def job_is_reachable(other=other):
             try:
                 await describe_batch(other, name)
             except RPCError:
@@ -463,9 +462,9 @@ async def test_batch_signals_each_workflow_once_despite_node_kills(clients, name
             return True
 
         await until(job_is_reachable)
-        await asyncio.to_thread(cluster, "kill", node)
+        await asyncio.to_thread(cluster.kill, node)
         await asyncio.sleep(2)
-        await asyncio.to_thread(cluster, "start", node)
+        await asyncio.to_thread(cluster.restart, node)
     done = await wait_for_batch(clients[0], name, 120)
     assert done.state == BatchOperationState.BATCH_OPERATION_STATE_COMPLETED, done
     counts = (done.total_operation_count, done.complete_operation_count, done.failure_operation_count)
@@ -532,7 +531,7 @@ async def test_marking_a_namespace_deleted_does_not_remove_it(client, name):
     await wait_for_namespace_removal(client, 60, id=by_id.id)
 
 
-async def test_deleting_a_namespace_removes_all_its_rows(client, clients, name):
+async def test_deleting_a_namespace_removes_all_its_rows(cluster, client, clients, name):
     namespace = f"deleted-{name}"
     await register(client, namespace)
     ns_clients = [await Client.connect(node, namespace=namespace) for node in NODES]
@@ -553,34 +552,33 @@ async def test_deleting_a_namespace_removes_all_its_rows(client, clients, name):
     )
     assert (await rpc_error(ns_clients[0].count_workflows("")))[0] == RPCStatusCode.NOT_FOUND
     # Deletion completes while one node is down.
-    await asyncio.to_thread(cluster, "kill", "1")
+    await asyncio.to_thread(cluster.kill, 1)
     try:
         await wait_for_namespace_removal(clients[1], 60, id=namespace_id)
     finally:
-        await asyncio.to_thread(cluster, "start", "1")
+        await asyncio.to_thread(cluster.restart, 1)
 
     # Node 1 must replicate the deletion before the other nodes are stopped.
     await asyncio.to_thread(wait_until_settled)
 
     # No node may have any of the namespace's rows left.
     for node in (3, 2, 1):
-        await asyncio.to_thread(cluster, "stop", str(node))
+        await asyncio.to_thread(cluster.stop, node)
     try:
         for node in (1, 2, 3):
-            rows = await asyncio.to_thread(count_rows, node, namespace_id)
+            rows = await asyncio.to_thread(count_rows, cluster.data_dir(node), namespace_id)
             assert sum(rows.values()) == 0, (node, rows)
     finally:
         for node in (1, 2, 3):
-            await asyncio.to_thread(cluster, "start", str(node))
+            await asyncio.to_thread(cluster.restart, node)
 
 
 test_deleting_a_namespace_removes_all_its_rows.timeout_seconds = 300
 
 
-def count_rows(node, namespace_id):
+def count_rows(data_dir, namespace_id):
     """Returns the number of rows per table that a stopped node stores for a namespace."""
-    directory = Path(os.environ.get("BRISTLECONE_CLUSTER_DIR", CLUSTER.parents[1] / ".cluster"))
-    command = [PROGRAM, "debug", "rows", "--data-dir", directory / f"n{node}" / "data", "--namespace", namespace_id]
+    command = [PROGRAM, "debug", "rows", "--data-dir", data_dir, "--namespace", namespace_id]
     out = subprocess.run([*command, "-o", "json"], check=True, capture_output=True, timeout=60).stdout
     return {name: count for name, count in json.loads(out).items() if name not in ("runs", "history", "others")}
 

@@ -14,7 +14,8 @@ from temporalio.worker import Worker
 
 import activities
 import workflows
-from conftest import PROGRAM, free_port, make_worker, until
+from conftest import make_worker, until
+from harness import PROGRAM, free_port
 from test_archive import SETTINGS, is_purged, run
 from test_deployments import Api, fails
 from test_nexus_operations import endpoint

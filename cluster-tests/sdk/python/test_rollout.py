@@ -15,7 +15,7 @@ from temporalio.common import RetryPolicy, VersioningBehavior, WorkerDeploymentV
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker, WorkerDeploymentConfig
 
-from conftest import NODES, cluster, tolerating, until
+from conftest import NODES, tolerating, until
 
 # Tasks that are lost with a node are retried after this time.
 TASK_TIMEOUT = timedelta(seconds=2)
@@ -88,7 +88,7 @@ async def builds_that_started_tasks(handle):
     return {identity.partition("@")[0] for identity in identities if identity}
 
 
-async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(client, clients, name):
+async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(cluster, client, clients, name):
     if not shutil.which("temporal"):
         pytest.skip("the temporal CLI is missing: install it, or micromamba")
     pinned, upgrading = {}, []
@@ -118,10 +118,10 @@ async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(client, clie
         options = dict(task_queue=name, task_timeout=TASK_TIMEOUT)
         starts = (client.start_workflow(kind, id=f"{name}-{kind}-{phase}-{n}", **options) for n in range(count))
         handles = await asyncio.gather(*starts)
-        return dict(zip(handles, await step(handles)))
+        return dict(zip(handles, await step(handles), strict=True))
 
     async def route_while_killing(node, command):
-        await asyncio.gather(step([*pinned, *upgrading]), asyncio.to_thread(cluster, "kill", node), route(command))
+        await asyncio.gather(step([*pinned, *upgrading]), asyncio.to_thread(cluster.kill, node), route(command))
 
     async def check(phase, builds, count=2):
         """Checks that exactly `builds` get new and auto-upgrading workflows, and that pinned workflows stay."""
@@ -147,18 +147,18 @@ async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(client, clie
         await route("set-current-version --build-id=v1")
         await check("first", {"v1"})
         try:
-            await route_while_killing("3", "set-ramping-version --build-id=v2 --percentage=50")
+            await route_while_killing(3, "set-ramping-version --build-id=v2 --percentage=50")
             # All 24 workflow ids fall on one side of the ramp once in eight million runs.
             await check("ramp", {"v1", "v2"}, count=20)
         finally:
-            await asyncio.to_thread(cluster, "start", "3")
+            await asyncio.to_thread(cluster.restart, 3)
         await route("set-current-version --build-id=v2")
         await check("promoted", {"v2"})
         try:
-            await route_while_killing("1", "set-current-version --build-id=v1")
+            await route_while_killing(1, "set-current-version --build-id=v1")
             await check("rolled-back", {"v1"})
         finally:
-            await asyncio.to_thread(cluster, "start", "1")
+            await asyncio.to_thread(cluster.restart, 1)
         for handle, build in pinned.items():
             assert await builds_that_started_tasks(handle) == {build}
         # Leaders are moving back to the restarted node.

@@ -1,7 +1,7 @@
 """Workflow rules, which pause matching activities before they start."""
 
 import asyncio
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from temporalio import activity, workflow
@@ -22,7 +22,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from conftest import cluster, rpc_error, until, wait_until_settled
+from conftest import rpc_error, until, wait_until_settled
 
 
 @activity.defn
@@ -144,7 +144,7 @@ async def test_creates_describes_and_deletes_a_rule(client, clients, name, enabl
 
 
 async def test_expired_rule_is_evicted_at_the_limit(client, name, enabled):
-    past = datetime.now(timezone.utc) - timedelta(seconds=1)
+    past = datetime.now(UTC) - timedelta(seconds=1)
     await create(client, spec(name + "-old", "Attempts > 100", expires=past))
     for number in range(9):
         await create(client, spec(f"{name}-{number}", "Attempts > 100"))
@@ -196,7 +196,7 @@ async def test_rule_pauses_an_activity_after_failed_attempts(client, worker_clie
         assert await handle.result() == 5
 
 
-async def test_rule_still_applies_after_a_node_is_killed(client, clients, name, enabled):
+async def test_rule_still_applies_after_a_node_is_killed(cluster, client, clients, name, enabled):
     """Kills and restarts node 1. The rule still applies, and paused activities stay paused."""
     await create(client, spec(name, "ActivityType = 'charge'", f"WorkflowId STARTS_WITH '{name}'"))
     async with order_worker(clients[2], name):
@@ -204,13 +204,13 @@ async def test_rule_still_applies_after_a_node_is_killed(client, clients, name, 
             await client.start_workflow(Order.run, args=[0, name], id=f"{name}-{n}", task_queue=name) for n in range(6)
         ]
         await until(is_paused(client, handles[0].id))
-        await asyncio.to_thread(cluster, "kill", "1")
+        await asyncio.to_thread(cluster.kill, 1)
         try:
             late = await client.start_workflow(Order.run, args=[0, name], id=f"{name}-late", task_queue=name)
             for handle in [*handles, late]:
                 await until(is_paused(client, handle.id))
         finally:
-            await asyncio.to_thread(cluster, "start", "1")
+            await asyncio.to_thread(cluster.restart, 1)
         # A task that is started during a leadership transfer may need a second attempt.
         await asyncio.to_thread(wait_until_settled)
         await delete(client, name)

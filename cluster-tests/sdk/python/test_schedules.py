@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from temporalio.api.workflowservice.v1 import (
@@ -29,7 +29,7 @@ from temporalio.client import (
 )
 from temporalio.service import RPCError, RPCStatusCode
 
-from conftest import cluster, until, wait_until_settled
+from conftest import until, wait_until_settled
 from workflows import Failing, Greeting, LastResult, Waiting
 
 
@@ -119,7 +119,7 @@ async def test_triggers_and_backfills(client, worker, name):
     paused = Schedule(action=greeting(name), spec=every(60), state=ScheduleState(paused=True))
     handle = await client.create_schedule(name, paused, trigger_immediately=True)
     assert (await wait_for_actions(handle, 1)).num_actions == 1
-    start = datetime(2026, 1, 1, 12, 0, tzinfo=timezone.utc)
+    start = datetime(2026, 1, 1, 12, 0, tzinfo=UTC)
     await handle.backfill(
         ScheduleBackfill(start_at=start, end_at=start + timedelta(minutes=300), overlap=ScheduleOverlapPolicy.ALLOW_ALL)
     )
@@ -328,7 +328,7 @@ async def test_update_changes_future_actions(client, worker, name):
     await handle.delete()
 
 
-async def test_actions_run_exactly_once_when_leaders_are_killed(client, name):
+async def test_actions_run_exactly_once_when_leaders_are_killed(cluster, client, name):
     """Kills nodes 1 and 3 in turn while schedules run. Counting the starts needs no worker."""
     spec = every(1)
     options = {"policy": SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL)}
@@ -337,11 +337,11 @@ async def test_actions_run_exactly_once_when_leaders_are_killed(client, name):
         for n in range(6)
     ]
     try:
-        for node in ("1", "3"):
-            await asyncio.to_thread(cluster, "kill", node)
+        for node in (1, 3):
+            await asyncio.to_thread(cluster.kill, node)
             before = await actions(handles[0])
             await wait_for_actions(handles[0], before + 3)
-            await asyncio.to_thread(cluster, "start", node)
+            await asyncio.to_thread(cluster.restart, node)
         # A leadership transfer could keep a start in flight after the pause, and the counts below would differ.
         await asyncio.to_thread(wait_until_settled)
         for n, handle in enumerate(handles):

@@ -134,7 +134,7 @@ async def test_rejects_listing_archived_workflows(client, namespace, page_size, 
     assert (error.value.status, error.value.message) == (status, message)
 
 
-@pytest.mark.full
+@pytest.mark.long
 async def test_splits_oversized_pages_without_losing_results(client, name):
     ids = [f"{name}-{number}" for number in range(40)]
     for workflow_id in ids:

@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 import signal
-import socket
-import subprocess
 import urllib.request
 from datetime import timedelta
 
@@ -24,7 +22,8 @@ from temporalio.client import Client, Schedule, SchedulePolicy
 from temporalio.service import RPCStatusCode
 from temporalio.worker import Worker
 
-from conftest import PROGRAM, free_port, make_worker, rpc_error, until
+from conftest import make_worker, rpc_error, until
+from harness import DevServer, free_port
 from test_operations import describe, events_of
 from test_schedules import every, greeting, wait_for_actions
 from workflows import Greeting, Retries, Timers
@@ -33,27 +32,9 @@ from workflows import Greeting, Retries, Timers
 @contextlib.asynccontextmanager
 async def server(*settings, flags=()):
     """Runs a development server with the given dynamic config values, and yields its client and process."""
-    port = free_port()
-    command = [
-        PROGRAM,
-        "start-dev",
-        # The console's default port, 1000 above the API's, may be one that another part's cluster is about to use.
-        "--headless",
-        f"--port={port}",
-        *flags,
-        *(f"--dynamic-config-value={value}" for value in settings),
-    ]
-
-    async def is_listening():
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    with subprocess.Popen(command) as process:
-        try:
-            await until(is_listening)
-            yield await Client.connect(f"127.0.0.1:{port}"), process
-        finally:
-            process.kill()
+    values = (f"--dynamic-config-value={value}" for value in settings)
+    async with DevServer("--headless", *flags, *values) as process:
+        yield await Client.connect(process.address), process
 
 
 def counter(port, name, labels='namespace="default"'):
@@ -114,11 +95,11 @@ async def test_logs_a_warning_for_each_size_threshold(name, capfd):
     for settings in ([], keys):
         lines = []
 
-        def logged_keys():
+        def logged_keys(lines=lines):
             lines.extend(line for line in capfd.readouterr().err.splitlines() if name in line)
             return [key for key in keys if any(key in line for line in lines)]
 
-        async def all_are_logged():
+        async def all_are_logged(settings=settings):
             return set(settings) <= set(logged_keys())
 
         async with server(*(f"{key}=10" for key in settings)) as (client, _), make_worker(client, name):
@@ -195,7 +176,7 @@ async def test_limits_batch_executions_and_fairness_weight_overrides(name):
         assert (await rpc_error(set_weight("b")))[0] == RPCStatusCode.INVALID_ARGUMENT
 
 
-@pytest.mark.full
+@pytest.mark.long(rotates=False)
 async def test_shorter_retention_applies_to_already_closed_workflows(name):
     async with server("system.namespaceMinRetentionLocal=1s") as (client, _):
         await client.start_workflow("Idle", id="open", task_queue=name)
@@ -208,7 +189,7 @@ async def test_shorter_retention_applies_to_already_closed_workflows(name):
             return (await client.count_workflows()).count == 1
 
         # The retention sweep runs once a minute.
-        await until(is_swept, 190)
+        await until(is_swept, seconds=190)
         assert [run.id async for run in client.list_workflows()] == ["open"]
         assert (await rpc_error(events_of(client, "closed", closed.result_run_id)))[0] == RPCStatusCode.NOT_FOUND
 

@@ -5,6 +5,7 @@ from datetime import timedelta
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
+from temporalio.api.common.v1 import ActivityType, Link, OnConflictOptions, WorkflowExecution
 from temporalio.api.enums.v1 import ActivityIdConflictPolicy, PendingActivityState, TaskQueueType
 from temporalio.api.taskqueue.v1 import RateLimit, TaskQueue
 from temporalio.api.workflowservice.v1 import (
@@ -15,14 +16,13 @@ from temporalio.api.workflowservice.v1 import (
     StartActivityExecutionRequest,
     UpdateTaskQueueConfigRequest,
 )
-from temporalio.api.common.v1 import ActivityType, Link, OnConflictOptions, WorkflowExecution
 from temporalio.client import ActivityExecutionStatus, ActivityFailureError
 from temporalio.common import ActivityIDConflictPolicy, ActivityIDReusePolicy, Priority, RetryPolicy
 from temporalio.exceptions import ActivityAlreadyStartedError, ApplicationError, TerminatedError, TimeoutError
 from temporalio.service import RPCError, RPCStatusCode
 
 import activities
-from conftest import cluster, make_worker, rpc_error, settled_terms, until, wait_until_settled
+from conftest import make_worker, rpc_error, settled_terms, until, wait_until_settled
 
 TIMEOUT = timedelta(seconds=10)
 
@@ -216,7 +216,7 @@ async def test_pause_and_unpause(client, worker_client, name):
         assert await handle.result() == "Hello, World!"
 
 
-async def test_activities_complete_after_a_node_is_killed(client, clients, name):
+async def test_activities_complete_after_a_node_is_killed(cluster, client, clients, name):
     """Kills and restarts node 1 while activities are in various states. Every activity must still complete."""
     policy = RetryPolicy(initial_interval=timedelta(milliseconds=50))
     handles = [
@@ -224,14 +224,14 @@ async def test_activities_complete_after_a_node_is_killed(client, clients, name)
     ]
     async with make_worker(clients[2], name):
         results = asyncio.gather(*[handle.result() for handle in handles])
-        await asyncio.to_thread(cluster, "kill", "1")
+        await asyncio.to_thread(cluster.kill, 1)
         try:
             handles = [await start(client, activities.greet, str(n), name=name, suffix=f"-late-{n}") for n in range(10)]
             assert await asyncio.gather(*[handle.result() for handle in handles]) == [f"Hello, {n}!" for n in range(10)]
             # An attempt that was recorded but never reached a worker times out, so there may be more than two.
             assert all(attempt >= 2 for attempt in await results)
         finally:
-            await asyncio.to_thread(cluster, "start", "1")
+            await asyncio.to_thread(cluster.restart, 1)
 
 
 async def describe_queue(client, name):

@@ -1,7 +1,6 @@
 """The list of task queues, and the backlogs that autoscalers read."""
 
 import asyncio
-import contextlib
 import json
 from datetime import timedelta
 
@@ -11,7 +10,8 @@ from temporalio.api.nexus.v1 import EndpointTarget
 from temporalio.worker import Worker
 
 import activities
-from conftest import NODES, PROGRAM, cluster, make_worker, until
+from conftest import NODES, make_worker, until
+from harness import PROGRAM
 from test_archive import run
 from test_deployments import Api
 from test_nexus_operations import endpoint
@@ -35,7 +35,7 @@ async def listed(prefix, *flags, address=NODES[0]):
     queues = json.loads(await run(PROGRAM, "task-queue", "list", *flags))
     keys = [(queue["task_queue"].removeprefix(prefix), queue["type"]) for queue in queues]
     assert len(set(keys)) == len(keys) and keys == sorted(keys, key=lambda key: key[0])
-    return dict(zip(keys, queues))
+    return dict(zip(keys, queues, strict=True))
 
 
 async def states(prefix, *flags, **options):
@@ -44,16 +44,17 @@ async def states(prefix, *flags, **options):
 
 
 async def until_equal(read, expected, seconds=60):
-    found = None
+    found = []
 
     async def is_equal():
-        nonlocal found
-        found = await read()
-        return found == expected
+        found[:] = [await read()]
+        return found == [expected]
 
-    with contextlib.suppress(TimeoutError):
-        await until(is_equal, seconds)
-    assert found == expected
+    try:
+        await until(is_equal, seconds=seconds)
+    except AssertionError as error:
+        error.add_note(f"expected {expected}, last found {found}")
+        raise
 
 
 async def backlog(api, queue, **fields):
@@ -98,8 +99,10 @@ async def test_queues_with_tasks_or_pollers_are_listed_on_every_node(client, wor
                 ("orders", "workflow"): ("polled", 0, 1),
                 ("orders", "activity"): ("polled", 0, 1),
             }
-            for node, size in zip(NODES, (1, 4, 1000)):
-                await until_equal(lambda: states(f"{name}/", f"--page-size={size}", address=node), expected)
+            for node, size in zip(NODES, (1, 4, 1000), strict=True):
+                await until_equal(
+                    lambda size=size, node=node: states(f"{name}/", f"--page-size={size}", address=node), expected
+                )
             # The names of a worker's sticky queue and queue of commands begin with or contain its identity.
             assert not [queue for queue, _ in await listed("") if worker_client.identity in queue]
             table = await run(PROGRAM, "task-queue", "list", f"--prefix={name}/od", f"--address={NODES[0]}")
@@ -165,18 +168,18 @@ async def test_each_version_has_exactly_its_own_backlog_under_a_ramp(client, nam
     await until_equal(backlogs, [ramped, 0, 0])
 
 
-@pytest.mark.full
-async def test_the_list_stays_complete_while_each_node_fails(client, worker_client, name):
+@pytest.mark.long
+async def test_the_list_stays_complete_while_each_node_fails(cluster, client, worker_client, name):
     for number in range(30):
         await client.start_workflow("Idle", id=f"{name}-{number}", task_queue=f"{name}/{number % 10}")
     expected = {(str(number), "workflow"): ("no-worker", 3, 0) for number in range(10)}
     for node in (1, 2, 3):
-        await asyncio.to_thread(cluster, "kill", str(node))
+        await asyncio.to_thread(cluster.kill, node)
         assert await states(f"{name}/", "--page-size=3", address=NODES[node % 3]) == expected
-        await asyncio.to_thread(cluster, "start", str(node))
+        await asyncio.to_thread(cluster.restart, node)
 
 
-@pytest.mark.full
+@pytest.mark.long(rotates=False)
 async def test_a_queue_falls_behind_and_another_becomes_idle():
     async with server() as (client, _):
         api, address = Api(client, "q"), client.service_client.config.target_host

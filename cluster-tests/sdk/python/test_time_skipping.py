@@ -3,13 +3,13 @@
 import asyncio
 import contextlib
 import functools
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import nexusrpc
 import pytest
 from google.protobuf.empty_pb2 import Empty
 from nexusrpc.handler import service_handler
-from temporalio import activity, nexus, workflow
+from temporalio import activity, common, nexus, workflow
 from temporalio.api.common.v1 import FastForwardConfig, TimeSkippingConfig, WorkflowExecution
 from temporalio.api.enums.v1 import FastForwardPollingResult
 from temporalio.api.nexus.v1 import EndpointTarget
@@ -20,14 +20,14 @@ from temporalio.api.workflowservice.v1 import (
     UpdateWorkflowExecutionOptionsRequest,
 )
 from temporalio.client import Schedule, ScheduleActionStartWorkflow, ScheduleIntervalSpec, ScheduleSpec
-from temporalio import common
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError
 from temporalio.service import RPCStatusCode
 from temporalio.testing import TimeSkipper, WorkflowEnvironment
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import PROGRAM, free_port, launch, rpc_error, until
+from conftest import rpc_error, until
+from harness import PROGRAM, free_port, launch_environment
 from test_nexus_operations import endpoint
 from test_settings import counter, server
 
@@ -149,7 +149,7 @@ async def env():
         test_server_existing_path=PROGRAM,
         test_server_extra_args=[f"--dynamic-config-value={setting}" for setting in settings],
     )
-    async with await launch(start) as env:
+    async with await launch_environment(start) as env:
         yield env
 
 
@@ -166,7 +166,7 @@ async def start_skipping(client, name, workflow_type, **fields):
 
 
 async def days_skipped(env):
-    return round((await env.get_current_time() - datetime.now(timezone.utc)) / DAY)
+    return round((await env.get_current_time() - datetime.now(UTC)) / DAY)
 
 
 async def completed(client, workflow_id):
@@ -196,7 +196,7 @@ async def test_test_server_sleeps_through_cron_and_schedules(env, name):
         await env.client.start_workflow(Sleeps.run, 0, id="cron", task_queue=name, cron_schedule="@every 24h")
         now = await env.get_current_time()
         # The first action is in twelve hours.
-        offset = (now + 12 * HOUR - datetime.fromtimestamp(0, timezone.utc)) % DAY
+        offset = (now + 12 * HOUR - datetime.fromtimestamp(0, UTC)) % DAY
         spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every=DAY, offset=timedelta(seconds=offset.seconds))])
         action = ScheduleActionStartWorkflow(Sleeps.run, 0, id="scheduled", task_queue=name)
         await env.client.create_schedule(name, Schedule(action=action, spec=spec))
@@ -212,7 +212,7 @@ async def test_test_server_is_not_held_back_by_work_that_has_ended(env, name):
     assert status == RPCStatusCode.FAILED_PRECONDITION
     await service.sleep(SleepRequest(duration=DAY))
     await service.sleep_until(SleepUntilRequest(timestamp=await env.get_current_time() + DAY))
-    await service.sleep_until(SleepUntilRequest(timestamp=datetime.now(timezone.utc)))
+    await service.sleep_until(SleepUntilRequest(timestamp=datetime.now(UTC)))
     assert await days_skipped(env) == 2
 
     @activity.defn
@@ -233,7 +233,7 @@ async def test_test_server_is_not_held_back_by_work_that_has_ended(env, name):
 
 async def test_test_server_goes_on_without_tasks_that_nobody_polls(name, capfd):
     start = functools.partial(WorkflowEnvironment.start_time_skipping, test_server_existing_path=PROGRAM)
-    async with await launch(start) as env, make_worker(env.client, name):
+    async with await launch_environment(start) as env, make_worker(env.client, name):
         assert await env.client.execute_workflow(Outwaits.run, id=name, task_queue=name) == 25
     warnings = [line for line in capfd.readouterr().err.splitlines() if "no worker takes this task" in line]
     assert [sum(id in line and "nobody" in line for line in warnings) for id in [name, "orphan"]] == [1, 1], warnings
@@ -241,16 +241,16 @@ async def test_test_server_goes_on_without_tasks_that_nobody_polls(name, capfd):
 
 async def test_sdk_fast_forwards_workflows_and_schedules_on_a_development_server(name):
     start = functools.partial(WorkflowEnvironment.start_time_skipping_v2, dev_server_existing_path=PROGRAM)
-    async with await launch(start) as env, make_worker(env.client, name):
+    async with await launch_environment(start) as env, make_worker(env.client, name):
         with env.with_time_skipping_disabled():
             handle = await env.client.start_workflow(Sleeps.run, 30, id=name, task_queue=name)
         assert await env.fast_forward(handle, 10 * DAY)
-        assert round((await env.get_current_time(handle) - datetime.now(timezone.utc)) / DAY) == 10
+        assert round((await env.get_current_time(handle) - datetime.now(UTC)) / DAY) == 10
         await env.fast_forward(handle)
         assert await handle.result() == 30
 
         # The first action is in twelve hours. Each workflow sleeps for a week on its own clock, and so skips none.
-        offset = (datetime.now(timezone.utc) + 12 * HOUR - datetime.fromtimestamp(0, timezone.utc)) % DAY
+        offset = (datetime.now(UTC) + 12 * HOUR - datetime.fromtimestamp(0, UTC)) % DAY
         spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every=DAY, offset=timedelta(seconds=offset.seconds))])
         action = ScheduleActionStartWorkflow(Sleeps.run, 7, id="scheduled", task_queue=name)
         schedule = await env.client.create_schedule(name, Schedule(action=action, spec=spec))
@@ -260,7 +260,7 @@ async def test_sdk_fast_forwards_workflows_and_schedules_on_a_development_server
             assert await env.fast_forward_schedule(schedule, step * DAY)
             info = (await schedule.describe()).info
             assert info.num_actions == await completed(env.client, "scheduled") == days
-            assert round((info.time_skipping_info.current_time - datetime.now(timezone.utc)) / DAY) == days
+            assert round((info.time_skipping_info.current_time - datetime.now(UTC)) / DAY) == days
         starts = sorted([run.start_time async for run in env.client.list_workflows("WorkflowId STARTS_WITH 'sched'")])
         assert [round((start - starts[0]) / DAY) for start in starts] == [0, 1, 2, 3, 4]
 
@@ -306,7 +306,7 @@ async def test_workflow_skips_time_on_a_cluster(client, worker_client, name):
     async with make_worker(worker_client, name):
         assert (await first).fast_forward_polling_result == results.FAST_FORWARD_POLLING_RESULT_FAST_FORWARD_COMPLETED
         info = (await handle.describe()).raw_description.workflow_extended_info.time_skipping_info
-        assert round((info.current_time.ToDatetime(timezone.utc) - datetime.now(timezone.utc)) / DAY) == 10
+        assert round((info.current_time.ToDatetime(UTC) - datetime.now(UTC)) / DAY) == 10
         assert not info.effective_config.enabled
 
         update = UpdateWorkflowExecutionOptionsRequest(
@@ -331,7 +331,7 @@ async def test_metrics_count_skips(name):
     async with server(flags=[f"--metrics-port={port}"]) as (client, _):
         await start_skipping(client, name, "Sleeps", workflow_start_delay=DAY)
         metric = "execution_time_skipping_transitioned_count"
-        await until(lambda: asyncio.to_thread(counter, port, metric))
+        await until(lambda: counter(port, metric))
         assert counter(port, metric) == 1
 
 

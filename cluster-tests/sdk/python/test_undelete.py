@@ -3,7 +3,7 @@
 import asyncio
 import secrets
 import subprocess
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from google.protobuf.duration_pb2 import Duration
 from temporalio.api.enums.v1 import EventType, NamespaceRestoreState, NamespaceState
@@ -17,7 +17,8 @@ from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest, Register
 from temporalio.client import Client
 from temporalio.service import RPCStatusCode
 
-from conftest import NODES, PROGRAM, make_worker, rpc_error
+from conftest import NODES, make_worker, rpc_error
+from harness import PROGRAM
 from test_operations import events_of, of_type, register, wait_for_namespace_removal
 from test_settings import server
 from workflows import Greeting
@@ -79,7 +80,7 @@ async def test_soft_deletion_stops_a_namespace_until_it_is_restored(client, work
     waiting = asyncio.create_task(rpc_error(queued.result()))
     for _ in range(2):
         await operator.soft_delete_namespace(SoftDeleteNamespaceRequest(namespace=name), retry=True)
-    stopped = datetime.now(timezone.utc)
+    stopped = datetime.now(UTC)
 
     assert (await info(client, name)).state == NamespaceState.NAMESPACE_STATE_SOFT_DELETED
     for status, message in [await waiting, await rpc_error(queued.signal("any"))]:
@@ -89,16 +90,16 @@ async def test_soft_deletion_stops_a_namespace_until_it_is_restored(client, work
     # The same delay passes in another namespace.
     await client.execute_workflow(Greeting.run, "other", id=name, task_queue=name, start_delay=delay)
 
-    resumed, by_id = datetime.now(timezone.utc), RestoreNamespaceRequest(namespace_id=(await info(client, name)).id)
+    resumed, by_id = datetime.now(UTC), RestoreNamespaceRequest(namespace_id=(await info(client, name)).id)
     for _ in range(2):
         await operator.restore_namespace(by_id, retry=True)
     restore = await operator.describe_namespace_restore(describe, retry=True)
     assert restore.state == NamespaceRestoreState.NAMESPACE_RESTORE_STATE_COMPLETED
-    assert restore.start_time.ToDatetime(timezone.utc) >= resumed
+    assert restore.start_time.ToDatetime(UTC) >= resumed
     async with make_worker(ns_client, name):
         assert [await queued.result(), await delayed.result()] == ["Hello, queued!", "Hello, delayed!"]
     first_task = of_type(await events_of(ns_client, "delayed"), EventType.EVENT_TYPE_WORKFLOW_TASK_SCHEDULED)[0]
-    assert not stopped < first_task.event_time.ToDatetime(timezone.utc) < resumed
+    assert not stopped < first_task.event_time.ToDatetime(UTC) < resumed
 
 
 async def test_soft_deleted_namespace_can_be_undeleted_or_deleted(client, name):

@@ -18,7 +18,7 @@ from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
 import workflows
-from conftest import cluster, make_worker, until
+from conftest import make_worker, until
 from workflows import Account, ContinuesAfterUpdate
 
 
@@ -116,7 +116,7 @@ async def test_update_with_start(client, worker, name):
     assert (await client.get_workflow_handle(name).describe()).run_id != run_id
 
 
-async def test_updates_apply_once_after_a_node_is_killed(client, name, clients):
+async def test_updates_apply_once_after_a_node_is_killed(cluster, client, name, clients):
     """Sends updates while a node is down. Each must be applied exactly once."""
     async with make_worker(clients[0], name):
         handle = await client.start_workflow(Account.run, id=name, task_queue=name)
@@ -125,12 +125,12 @@ async def test_updates_apply_once_after_a_node_is_killed(client, name, clients):
         async def deposit(number):
             await handle.execute_update(Account.deposit, 1, id=f"deposit-{number}")
 
-        await asyncio.to_thread(cluster, "kill", "3")
+        await asyncio.to_thread(cluster.kill, 3)
         try:
             for number in range(20):
                 await deposit(number)
         finally:
-            await asyncio.to_thread(cluster, "start", "3")
+            await asyncio.to_thread(cluster.restart, 3)
         assert await handle.query(Account.balance) == 21
 
 

@@ -17,7 +17,8 @@ from temporalio.common import VersioningBehavior, WorkerDeploymentVersion
 from temporalio.service import RPCError
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker, WorkerDeploymentConfig
 
-from conftest import NODES, PROGRAM, until
+from conftest import NODES, until
+from harness import PROGRAM
 
 TIMEOUT = timedelta(seconds=20)
 
@@ -116,7 +117,7 @@ async def test_pinned_workflows_wait_for_their_version_while_others_upgrade(clie
         pinned = await client.start_workflow(Pinned.run, id=f"{name}-pinned", task_queue=name)
         upgrading = await client.start_workflow(Upgrading.run, id=f"{name}-upgrading", task_queue=name)
         for handle in (pinned, upgrading):
-            await until(lambda: has_first_step(handle))
+            await until(lambda handle=handle: has_first_step(handle))
 
     async with versioned_worker(worker_client, name, "2"):
         await make_current(client, name, "2")

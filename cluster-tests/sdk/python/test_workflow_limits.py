@@ -24,7 +24,8 @@ from temporalio.exceptions import ApplicationError, CancelledError, TimeoutError
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import NODES, PROGRAM, free_port, launch, until
+from conftest import NODES, until
+from harness import PROGRAM, free_port, launch_environment
 from test_settings import counter
 
 QUEUE = "limited"
@@ -169,7 +170,10 @@ class Shop:
 
         async def is_reached():
             runs = [run async for run in self.client.list_workflows("ExecutionStatus = 'Running'")]
-            waits = lambda run: "TemporalWaitsForLimit" in run.search_attributes
+
+            def waits(run):
+                return "TemporalWaitsForLimit" in run.search_attributes
+
             found = [sorted(run.id for run in runs if waits(run) == flag) for flag in (False, True)]
             return found == [sorted(running.split()), sorted(waiting.split())]
 
@@ -411,7 +415,7 @@ async def test_paused_delayed_and_scheduled_runs_take_no_permit_before_their_tim
 async def test_the_test_server_skips_time_while_runs_wait_and_metrics_count_them():
     port = free_port()
     options = dict(test_server_existing_path=PROGRAM, test_server_extra_args=[f"--metrics-port={port}"])
-    async with await launch(functools.partial(WorkflowEnvironment.start_time_skipping, **options)) as env:
+    async with await launch_environment(functools.partial(WorkflowEnvironment.start_time_skipping, **options)) as env:
         shop = Shop(env.client)
         await shop.set("--type=Nap", "--max=1")
         naps = [await env.client.start_workflow(Nap.run, id=id, task_queue=QUEUE) for id in "abc"]

@@ -111,7 +111,7 @@ async def test_parent_close_policies(client, worker, name):
         ("REQUEST_CANCEL", WorkflowExecutionStatus.CANCELED),
     ]:
 
-        async def reached():
+        async def reached(policy=policy, expected=expected):
             return await status_of(client, f"{name}-{policy}") == expected
 
         await until(reached)

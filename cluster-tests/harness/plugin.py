@@ -1,0 +1,111 @@
+"""Selects tests by tier, records their outcomes, and adds the servers' logs to failures.
+
+A test's tier is `quick` or `long` if it has that marker, and otherwise `ci`. Environment variables:
+
+- BRISTLECONE_TIERS: the tiers to run, separated by commas. The default is all.
+- BRISTLECONE_SHARE=K/N: also run the Kth of N shares of the `long` tests, except those with `rotates=False`.
+- BRISTLECONE_TEST_RECORDS: a file to which a line is appended for each test. Its fields, separated by tabs, are the
+  outcome (passed, failed, skipped or not-run), the seconds including fixtures, the node id, and a reason.
+"""
+
+import os
+import re
+import zlib
+
+import pytest
+
+from harness import process
+from harness.environment import NEWER_SERVER
+
+TIERS = ("quick", "ci", "long")
+
+# The reports of the current test's setup, call and teardown.
+_reports = []
+
+
+def pytest_collection_modifyitems(config, items):
+    tiers, share = _selected_tiers(), _selected_share()
+    left_out = [item for item in items if not _is_selected(item, tiers, share)]
+    for item in left_out:
+        _record("not-run", 0, item.nodeid, _tier(item))
+    config.hook.pytest_deselected(items=left_out)
+    items[:] = [item for item in items if _is_selected(item, tiers, share)]
+
+
+def pytest_collectreport(report):
+    if not report.passed:
+        _record_reports([report])
+
+
+def pytest_runtest_logstart():
+    _reports.clear()
+    process.recent[:] = [each for each in process.recent if each.poll() is None]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    if report.failed:
+        # A restarted node appends to the log of its earlier process.
+        for log, each in {each.log: each for each in process.recent}.items():
+            report.sections.append((f"end of {log.parent.name}/{log.name}", each.tail()))
+    return report
+
+
+def pytest_runtest_logreport(report):
+    _reports.append(report)
+    if report.when == "teardown":
+        _record_reports(_reports)
+
+
+def _selected_tiers():
+    tiers = (os.environ.get("BRISTLECONE_TIERS") or ",".join(TIERS)).split(",")
+    if not set(tiers) <= set(TIERS):
+        raise pytest.UsageError(f"BRISTLECONE_TIERS may list only {', '.join(TIERS)}")
+    return tiers
+
+
+def _selected_share():
+    if not (text := os.environ.get("BRISTLECONE_SHARE")):
+        return None
+    match = re.fullmatch(r"(\d+)/(\d+)", text)
+    if not match or not 1 <= int(match[1]) <= int(match[2]):
+        raise pytest.UsageError("BRISTLECONE_SHARE must be K/N, with K from 1 to N")
+    return int(match[1]), int(match[2])
+
+
+def _tier(item):
+    if item.get_closest_marker("long") or item.get_closest_marker("newer"):
+        return "long"
+    return "quick" if item.get_closest_marker("quick") else "ci"
+
+
+def _is_selected(item, tiers, share):
+    if item.get_closest_marker("newer"):
+        return "long" in tiers and bool(NEWER_SERVER)
+    if _tier(item) in tiers:
+        return True
+    marker = item.get_closest_marker("long")
+    if not (share and marker and marker.kwargs.get("rotates", True)):
+        return False
+    number, count = share
+    return zlib.crc32(item.nodeid.encode()) % count == number - 1
+
+
+def _record_reports(reports):
+    """Records one outcome for all phases of a test. A failure of any phase, also of the teardown, takes precedence."""
+    outcome, reason = "passed", ""
+    if failed := next((report for report in reports if report.failed), None):
+        crash = getattr(failed.longrepr, "reprcrash", None)
+        outcome, reason = "failed", f"{failed.when}: {crash.message if crash else 'see the log'}"
+    elif skipped := next((report for report in reports if report.skipped), None):
+        # An expected failure is reported as skipped too, but has a traceback instead of a tuple.
+        text = skipped.longrepr[2] if isinstance(skipped.longrepr, tuple) else "expected to fail"
+        outcome, reason = "skipped", text.removeprefix("Skipped: ")
+    _record(outcome, sum(getattr(report, "duration", 0) for report in reports), reports[0].nodeid, reason)
+
+
+def _record(outcome, seconds, nodeid, reason):
+    if path := os.environ.get("BRISTLECONE_TEST_RECORDS"):
+        with open(path, "a") as file:
+            file.write(f"{outcome}\t{seconds:.1f}\t{nodeid}\t{' '.join(reason.split())[:200]}\n")

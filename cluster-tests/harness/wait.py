@@ -1,0 +1,51 @@
+"""Waits for a condition, with a time limit."""
+
+import asyncio
+import inspect
+import time
+
+from temporalio.service import RPCError
+
+from harness.errors import RpcError
+
+# Seconds that any one wait may take by default.
+TIMEOUT = 90
+
+
+def eventually(check, description, *, seconds=TIMEOUT, interval=0.1, retry_on=(AssertionError, RpcError)):
+    """Returns the first truthy result of `check`, which may raise one of `retry_on` until then.
+
+    Fails an assertion, with the last outcome, after `seconds`.
+    """
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            if outcome := check():
+                return outcome
+        except retry_on as error:
+            outcome = error
+        if time.monotonic() >= deadline:
+            raise AssertionError(f"timed out ({description}): {outcome}")
+        time.sleep(interval)
+
+
+async def until(check, description=None, *, seconds=TIMEOUT, interval=0.1, retry_on=(AssertionError, RPCError)):
+    """Like `eventually`, for an asynchronous test. The time limit also cancels a call that is in progress.
+
+    A `check` that is not a coroutine function runs on a thread, so it may block. It may also return an awaitable.
+    """
+    outcome = "no result yet"
+    try:
+        async with asyncio.timeout(seconds) as limit:
+            while True:
+                try:
+                    result = check() if inspect.iscoroutinefunction(check) else await asyncio.to_thread(check)
+                    if outcome := (await result if inspect.isawaitable(result) else result):
+                        return outcome
+                except retry_on as error:
+                    outcome = error
+                await asyncio.sleep(interval)
+    except TimeoutError:
+        if not limit.expired():
+            raise
+    raise AssertionError(f"timed out ({description or getattr(check, '__name__', check)}): {outcome}")
