@@ -195,8 +195,8 @@ class Cluster(Endpoint):
     def _healthy_status(self):
         self._require_running()
         status = self.status()
-        states = [node["state"] for node in status["nodes"]]
-        assert states == ["ready"] * len(self.ports), status["nodes"]
+        health = [node["health"] for node in status["nodes"]]
+        assert health == ["ready"] * len(self.ports), status["nodes"]
         return status
 
     def _require_running(self):
