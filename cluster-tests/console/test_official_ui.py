@@ -180,7 +180,8 @@ def places(cluster):
     environment = os.environ | cluster.variables(1) | {"PYTHONPATH": str(ROOT / "cluster-tests")}
     command = [sys.executable, Path(__file__).with_name("official_ui_data.py"), NAMESPACE]
     with Process(command, env=environment, stdout=subprocess.PIPE) as program:
-        ids = json.loads(program.stdout.readline())
+        # The SDK prints its warnings there too.
+        ids = json.loads(next(line for line in program.stdout if line.startswith(b"{")))
         yield {id: f"{HOME}/workflows/{quote(id, safe='')}/{run}" for id, run in ids["runs"].items()} | {
             "activity": f"{HOME}/activities/hello/{ids['activity']}",
             "operation": f"{HOME}/nexus-operations/shipment/{ids['operation']}",
