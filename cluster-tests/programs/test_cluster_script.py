@@ -83,7 +83,7 @@ def run_demo(cluster):
     """Runs `demo`, checks its output, and returns its link."""
     output = cluster("demo")
     assert "Hello, Python!" in output
-    [link] = re.findall(r"https?://\S+", output)
+    [link] = re.findall(r"^Console: (\S+)$", output, re.MULTILINE)
     assert cluster.status_of(link) == "WORKFLOW_EXECUTION_STATUS_COMPLETED"
     return link
 
