@@ -1,12 +1,14 @@
-//! Generates the project's own messages from the `.proto` files in `bristlecone/`.
+//! Generates the project's own messages from the `.proto` files in `bristlecone/`, and the lists from which
+//! `src/message.rs` and `src/grpc.rs` generate codecs and clients, for Temporal's API too.
 
 use std::env;
 use std::error::Error;
 use std::fs;
 use std::path::PathBuf;
 
+use heck::{ToSnakeCase, ToUpperCamelCase};
 use prost::Message;
-use prost_types::FileDescriptorSet;
+use prost_types::{DescriptorProto, FileDescriptorProto, FileDescriptorSet, MessageOptions};
 use protox::Compiler;
 use protox::file::{ChainFileResolver, DescriptorSetFileResolver, GoogleFileResolver, IncludeFileResolver};
 use tonic_prost_build::Config;
@@ -25,6 +27,9 @@ const OWN_FILES: &[&str] = &[
     "bristlecone/node.proto",
     "bristlecone/admin.proto",
 ];
+
+/// The services that get a client. None has a streaming method.
+const SERVICES: [&str; 3] = ["WorkflowService", "OperatorService", "AdminService"];
 
 /// Large fields of messages that are handed from task to task: as a box they are moved for next to nothing.
 const BOXED: &[&str] = &[
@@ -113,11 +118,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=bristlecone");
     println!("cargo::rerun-if-changed=raft/bristlecone");
 
-    let own = compile_own(&fs::read(api)?)?;
+    let api = fs::read(api)?;
+    let own = compile_own(&api)?;
     let mut own_files = own.clone();
     own_files.file.retain(|file| file.package().starts_with("bristlecone."));
     own_files.file.iter_mut().for_each(|file| file.source_code_info = None);
     fs::write(out.join("own_descriptors.bin"), own_files.encode_to_vec())?;
+
+    let mut files = FileDescriptorSet::decode(api.as_slice())?.file;
+    files.retain(|file| file.package().starts_with("temporal.api.") || file.package() == "google.rpc");
+    files.extend(own_files.file);
+    fs::write(out.join("messages.rs"), list_messages(&files))?;
+    fs::write(out.join("clients.rs"), list_clients(&files))?;
 
     // Payloads are never copied, and ordered maps give equal messages equal encodings.
     let mut config = Config::new();
@@ -128,8 +140,56 @@ fn main() -> Result<(), Box<dyn Error>> {
     for &path in BOXED {
         config.boxed(path);
     }
-    tonic_prost_build::configure().compile_fds_with_config(own, config)?;
+    let servers = tonic_prost_build::configure().build_client(false).codec_path("crate::grpc::MessageCodec");
+    servers.compile_fds_with_config(own, config)?;
     Ok(())
+}
+
+/// Returns a call of `impl_message!` for each message.
+fn list_messages(files: &[FileDescriptorProto]) -> String {
+    files.iter().map(|file| list_messages_in(&rust_module(file.package()), &file.message_type)).collect()
+}
+
+fn list_messages_in(module: &str, messages: &[DescriptorProto]) -> String {
+    let list = |message: &DescriptorProto| {
+        let nested = list_messages_in(&format!("{module}::{}", message.name().to_snake_case()), &message.nested_type);
+        format!(
+            "impl_message!({module}::{});
+{nested}",
+            message.name().to_upper_camel_case()
+        )
+    };
+    let is_map_entry = |message: &DescriptorProto| message.options.as_ref().is_some_and(MessageOptions::map_entry);
+    messages.iter().filter(|message| !is_map_entry(message)).map(list).collect()
+}
+
+/// Returns a call of `client!` for each of [`SERVICES`].
+fn list_clients(files: &[FileDescriptorProto]) -> String {
+    let mut text = String::new();
+    for file in files {
+        for service in file.service.iter().filter(|service| SERVICES.contains(&service.name())) {
+            text += &format!("client!({}Client {{\n", service.name());
+            for method in &service.method {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                let (request, response) = (rust_path(method.input_type()), rust_path(method.output_type()));
+                text += &format!("    {} {path:?} {request} => {response};\n", method.name().to_snake_case());
+            }
+            text += "});\n";
+        }
+    }
+    text
+}
+
+/// Returns the path of a top-level message, such as `.bristlecone.node.v1.Request`.
+fn rust_path(full_name: &str) -> String {
+    let (package, name) = full_name.trim_start_matches('.').rsplit_once('.').unwrap_or_default();
+    format!("{}::{}", rust_module(package), name.to_upper_camel_case())
+}
+
+/// Returns the module that `src/lib.rs` gives a package.
+fn rust_module(package: &str) -> String {
+    let module = package.strip_prefix("bristlecone.").and_then(|own| own.strip_suffix(".v1")).unwrap_or(package);
+    format!("crate::{}", module.replace('.', "::"))
 }
 
 /// The project's own files together with what they import: the generator looks into imported

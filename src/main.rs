@@ -2,11 +2,13 @@
 
 use std::process::ExitCode;
 
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// jemalloc's settings, which make the resident size follow the memory budget. Freed pages go back to the system within
 /// a second, also on an idle node. Large buffers share one arena, instead of leaving a peak in that of every thread.
+#[cfg(feature = "jemalloc")]
 #[expect(unsafe_code, reason = "jemalloc reads a C string from a symbol with this name")]
 #[cfg_attr(target_os = "linux", unsafe(export_name = "malloc_conf"))]
 #[cfg_attr(not(target_os = "linux"), unsafe(export_name = "_rjem_malloc_conf"))]

@@ -231,5 +231,5 @@ def test_the_banner_reports_a_dead_node_and_a_lost_quorum(cluster, open_page, sc
     screenshot("no-quorum", page)
     cluster.start_all()
     for each in (page, other):
-        expect(each.locator(".banner")).to_be_empty()
+        expect(each.locator('.banner[aria-label="Node health"]')).to_be_empty()
         expect(rows(each)).to_have_count(1)

@@ -1,6 +1,6 @@
 """Opens the pages of Temporal's own Web UI against the secured cluster, and performs its actions.
 
-BRISTLECONE_WEB_UI names the directory of the UI's server, which `need_web_ui` in scripts/lib.sh builds.
+BRISTLECONE_WEB_UI names the directory of the UI's server, which `need_web_ui` in scripts/needs.sh builds.
 """
 
 import json

@@ -5,7 +5,7 @@ A test's tier is `quick` or `long` if it has that marker, and otherwise `ci`. En
 - BRISTLECONE_TIERS: the tiers to run, separated by commas. The default is all.
 - BRISTLECONE_SHARE=K/N: also run the Kth of N shares of the `long` tests, except those with `rotates=False`.
 - BRISTLECONE_TEST_RECORDS: a file to which a line is appended for each test. Its fields, separated by tabs, are the
-  outcome (passed, failed, skipped or not-run), the seconds including fixtures, the node id, and a reason.
+  outcome (passed, failed or skipped), the seconds including fixtures, the node id, and a reason.
 """
 
 import os
@@ -26,8 +26,6 @@ _reports = []
 def pytest_collection_modifyitems(config, items):
     tiers, share = _selected_tiers(), _selected_share()
     left_out = [item for item in items if not _is_selected(item, tiers, share)]
-    for item in left_out:
-        _record("not-run", 0, item.nodeid, _tier(item))
     config.hook.pytest_deselected(items=left_out)
     items[:] = [item for item in items if _is_selected(item, tiers, share)]
 

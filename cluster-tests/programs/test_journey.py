@@ -19,7 +19,7 @@ from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSear
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from harness import NODES, WORKFLOW_OPTIONS, Cluster, eventually, unique, until
+from harness import NODES, PROGRAM, ROOT, WORKFLOW_OPTIONS, Cluster, eventually, unique, until
 
 pytestmark = [pytest.mark.quick, pytest.mark.timeout(300)]
 
@@ -94,6 +94,16 @@ async def status_of_failure(call):
 
 def shards(status):
     return [group for group in status["groups"] if group["kind"] == "shard"]
+
+
+def test_the_quick_build_says_what_it_is_and_is_never_packaged(cluster, tmp_path):
+    notice = "This is a quick build."
+    assert notice in cluster.cli("version")
+    eventually(lambda: notice in cluster.log_file(1).read_text(), "the notice in the log")
+    assert notice in cluster.cli("bench", "noop", "--count=5", "--warmup=0", "--quiet")
+    release = ROOT / "scripts" / "deploy" / "release", "--out", tmp_path, "archive"
+    assert "never packaged" in cluster.run(*release, variables={"BRISTLECONE_BIN": PROGRAM}, succeeds=False)
+    assert not list(tmp_path.iterdir())
 
 
 async def test_a_worker_with_an_api_key_runs_a_workflow_over_tls(cluster, queue):

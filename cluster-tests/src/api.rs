@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_proto::grpc::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowExecution, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, HistoryEventFilterType};
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, history_event::Attributes};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CountWorkflowExecutionsRequest, DescribeNamespaceRequest, DescribeWorkflowExecutionRequest,
     GetWorkflowExecutionHistoryRequest, ListWorkflowExecutionsRequest, SignalWorkflowExecutionRequest,

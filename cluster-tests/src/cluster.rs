@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{
     ClusterStatusRequest, ClusterStatusResponse, PlanRebalanceRequest, PlanRebalanceResponse, SplitShardRequest,
     rebalance_step,
 };
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_proto::record::Shard;
 use bristlecone_proto::record::member::State;
 use bristlecone_storage::state::keys::slot_of;

@@ -31,7 +31,6 @@ pub mod object_store;
 pub mod preload;
 pub mod probe;
 pub mod program;
-pub mod raw;
 pub mod relay;
 mod replicas;
 pub mod restore;

@@ -335,9 +335,7 @@ pub fn server_binary() -> PathBuf {
     }
     let test = std::env::current_exe().expect("locate the test binary");
     let built = test.parent().and_then(Path::parent).map(|dir| dir.join("bristlecone"));
-    built
-        .filter(|path| path.exists())
-        .expect("build the server first: scripts/cargo build --workspace --bin bristlecone")
+    built.filter(|path| path.exists()).expect("there is no server: run the test with scripts/test")
 }
 
 /// Returns an unused port. Successive calls return different ports, and each process starts at a different offset.

@@ -7,7 +7,7 @@ use bristlecone::Server;
 use bristlecone::auth::{
     AuthError, Authorizer, CallTarget, ClaimMapper, Claims, Credentials, Decision, DefaultAuthorizer, Roles,
 };
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
+use bristlecone_proto::grpc::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CountWorkflowExecutionsRequest, DeleteWorkflowExecutionRequest,
 };

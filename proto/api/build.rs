@@ -1,5 +1,4 @@
-//! Generates the messages and client stubs of Temporal's API from the descriptor set that the crate
-//! `temporalio-protos` compiled. The server needs no stubs: it routes calls by its own table of RPCs.
+//! Generates the messages of Temporal's API from the descriptor set that the crate `temporalio-protos` compiled.
 
 use std::env;
 use std::error::Error;
@@ -8,10 +7,10 @@ use std::path::PathBuf;
 
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
+use prost_build::Config;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::source_code_info::Location;
 use prost_types::{FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
-use tonic_prost_build::Config;
 
 /// Packages of the descriptor set that this project serves or sends; the rest (the SDKs' own
 /// packages, the cloud API) is left out of the generated code and of reflection.
@@ -36,7 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut config = Config::new();
     config.bytes(["."]).btree_map(["."]).enable_type_names().include_file("api.rs");
     let files = FileDescriptorSet::decode(raw.as_slice())?;
-    tonic_prost_build::configure().build_server(false).compile_fds_with_config(files, config)?;
+    config.compile_fds(files)?;
     Ok(())
 }
 

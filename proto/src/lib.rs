@@ -2,8 +2,8 @@
 //! operators.
 //!
 //! # Contract
-//! Everything here is generated at build time. Payload data is `bytes::Bytes` (decoding a request
-//! does not copy it) and maps are ordered (equal messages have equal encodings).
+//! The messages are generated at build time. Payload data is `bytes::Bytes` (decoding a request
+//! does not copy it) and maps are ordered (equal messages have equal encodings). Encode and decode with [`Message`].
 
 // `cargo test --lib` ignores `test = false`.
 #![cfg(not(test))]
@@ -11,6 +11,8 @@
 
 mod entity_id;
 mod feature_level;
+pub mod grpc;
+mod message;
 pub mod migration;
 mod own {
     #![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all)]
@@ -23,6 +25,7 @@ pub use bristlecone_raft_proto::record as raft;
 pub use bristlecone_temporal_proto::{API_DESCRIPTORS, google, temporal};
 pub use entity_id::EntityKind;
 pub use feature_level::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, Feature, FeatureLevels};
+pub use message::{DecodeError, Message, Name, Reader, Source, encode_history};
 pub use own::bristlecone::{
     admin::v1 as admin, archive::v1 as archive, backup::v1 as backup, diagnostics::v1 as diagnostics,
     entity::v1 as entity, node::v1 as node, record::v1 as record,

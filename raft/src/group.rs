@@ -19,6 +19,7 @@ use bristlecone_raft_proto::record;
 use bristlecone_storage::log::Log;
 use bristlecone_storage::planted;
 use bristlecone_storage::state::Batch;
+use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::impls::OneshotResponder;
@@ -171,34 +172,36 @@ impl Group {
     /// # Errors
     /// - [`ProposeError::NotLeader`]: this node is not, or is no longer, the leader.
     /// - [`ProposeError::Unknown`]: the group has stopped.
-    pub async fn begin(&self) -> Result<Epoch, ProposeError> {
-        loop {
-            let leader = self.local_leader_id()?;
-            let id = self.next_epoch(leader.term);
-            let envelope = Envelope {
-                kind: Kind::Begin,
-                feature_level: 0,
-                epoch: id,
-                number: 0,
-                time: 0,
-                meta_index: 0,
-                mutations: Batch::default().bytes().clone(),
-            };
-            match self.write(&envelope, leader).await {
-                Ok((Outcome::Applied, index)) => {
-                    let time = self.cursor().time;
-                    return Ok(Epoch { id, leader, index, time });
-                }
-                Err(ProposeError::Unknown) if self.inner.leadership.has_changed().is_err() => {
-                    return Err(ProposeError::Unknown);
-                }
-                // Retry. Either a higher epoch was opened first, or the leader has no lease yet, or the response
-                // was lost.
-                Ok((Outcome::Nothing | Outcome::Rejected(_), _)) | Err(_) => {
-                    tokio::time::sleep(self.inner.config.heartbeat / 10).await;
+    pub fn begin(&self) -> BoxFuture<'_, Result<Epoch, ProposeError>> {
+        Box::pin(async move {
+            loop {
+                let leader = self.local_leader_id()?;
+                let id = self.next_epoch(leader.term);
+                let envelope = Envelope {
+                    kind: Kind::Begin,
+                    feature_level: 0,
+                    epoch: id,
+                    number: 0,
+                    time: 0,
+                    meta_index: 0,
+                    mutations: Batch::default().bytes().clone(),
+                };
+                match self.write(&envelope, leader).await {
+                    Ok((Outcome::Applied, index)) => {
+                        let time = self.cursor().time;
+                        return Ok(Epoch { id, leader, index, time });
+                    }
+                    Err(ProposeError::Unknown) if self.inner.leadership.has_changed().is_err() => {
+                        return Err(ProposeError::Unknown);
+                    }
+                    // Retry. Either a higher epoch was opened first, or the leader has no lease yet, or the response
+                    // was lost.
+                    Ok((Outcome::Nothing | Outcome::Rejected(_), _)) | Err(_) => {
+                        tokio::time::sleep(self.inner.config.heartbeat / 10).await;
+                    }
                 }
             }
-        }
+        })
     }
 
     /// Replicates `decision` and waits until a quorum has synced it and this node has applied it, for at most
@@ -210,8 +213,8 @@ impl Group {
     /// - [`ProposeError::TooLarge`]: not appended. The epoch is still valid.
     /// - [`ProposeError::Rejected`]: committed as a no-op, for example because of a stale epoch.
     /// - [`ProposeError::Unknown`]: may still commit. Drop cached state and open a new epoch.
-    pub async fn propose(&self, epoch: &Epoch, decision: Decision) -> Result<Applied, ProposeError> {
-        self.propose_as(Kind::Decision, epoch, decision).await
+    pub fn propose<'a>(&'a self, epoch: &'a Epoch, decision: Decision) -> BoxFuture<'a, Result<Applied, ProposeError>> {
+        Box::pin(async move { self.propose_as(Kind::Decision, epoch, decision).await })
     }
 
     pub(crate) async fn propose_as(
@@ -248,22 +251,24 @@ impl Group {
     /// - [`ReadError::NotLeader`]: this node is not the leader.
     /// - [`ReadError::NoQuorum`]: the barrier took more than twice the lease. The limit is higher while starved.
     /// - [`ReadError::Stopped`]: the group has stopped.
-    pub async fn read_barrier(&self) -> Result<(), ReadError> {
-        let (lease, began) = (self.inner.config.lease(), Instant::now());
-        // The barrier may have to wait for the heartbeat in flight, and then for its own.
-        let wait = lease * 2 + self.if_starved(self.inner.config.starved_commit_delay);
-        let barrier = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(wait);
-        let confirmed = timeout(wait, self.wake_if_slow(self.inner.core.ensure_linearizable(barrier))).await;
-        self.inner.shared.meters.read_barrier_ended(began.elapsed(), matches!(confirmed, Ok(Ok(_))));
-        match confirmed {
-            Err(_) => Err(ReadError::NoQuorum),
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(RaftError::Fatal(_))) => Err(ReadError::Stopped),
-            Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => Err(ReadError::NoQuorum),
-            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
-                Err(ReadError::NotLeader { hint: self.hint(&forward) })
+    pub fn read_barrier(&self) -> BoxFuture<'_, Result<(), ReadError>> {
+        Box::pin(async move {
+            let (lease, began) = (self.inner.config.lease(), Instant::now());
+            // The barrier may have to wait for the heartbeat in flight, and then for its own.
+            let wait = lease * 2 + self.if_starved(self.inner.config.starved_commit_delay);
+            let barrier = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(wait);
+            let confirmed = timeout(wait, self.wake_if_slow(self.inner.core.ensure_linearizable(barrier))).await;
+            self.inner.shared.meters.read_barrier_ended(began.elapsed(), matches!(confirmed, Ok(Ok(_))));
+            match confirmed {
+                Err(_) => Err(ReadError::NoQuorum),
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(RaftError::Fatal(_))) => Err(ReadError::Stopped),
+                Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => Err(ReadError::NoQuorum),
+                Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
+                    Err(ReadError::NotLeader { hint: self.hint(&forward) })
+                }
             }
-        }
+        })
     }
 
     /// Runs a read barrier and checks that `epoch` is still current, so that its owner may serve reads from memory.
@@ -272,24 +277,28 @@ impl Group {
     ///
     /// # Errors
     /// [`ReadError::NotLeader`] if the epoch has ended, or any error of [`Group::read_barrier`].
-    pub async fn confirm(&self, epoch: &Epoch) -> Result<(), ReadError> {
-        if !planted!(ReadWithoutBarrier) {
-            self.read_barrier().await?;
-        }
-        if self.inner.shared.epoch() == epoch.id { Ok(()) } else { Err(ReadError::NotLeader { hint: None }) }
+    pub fn confirm<'a>(&'a self, epoch: &'a Epoch) -> BoxFuture<'a, Result<(), ReadError>> {
+        Box::pin(async move {
+            if !planted!(ReadWithoutBarrier) {
+                self.read_barrier().await?;
+            }
+            if self.inner.shared.epoch() == epoch.id { Ok(()) } else { Err(ReadError::NotLeader { hint: None }) }
+        })
     }
 
     /// Waits until this replica has applied the entry at `index`.
     ///
     /// # Errors
     /// [`Error::Timeout`] after `wait`, or [`Error::Stopped`] if the group has stopped.
-    pub async fn wait_applied(&self, index: u64, wait: Duration) -> Result<(), Error> {
-        let mut applied = self.watch_applied();
-        match timeout(wait, applied.wait_for(|at| *at >= index)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(Error::Stopped),
-            Err(_) => Err(Error::Timeout("an entry to be applied")),
-        }
+    pub fn wait_applied(&self, index: u64, wait: Duration) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let mut applied = self.watch_applied();
+            match timeout(wait, applied.wait_for(|at| *at >= index)).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) => Err(Error::Stopped),
+                Err(_) => Err(Error::Timeout("an entry to be applied")),
+            }
+        })
     }
 
     /// Returns this replica's view of the group. On the leader, it includes each replica's progress.

@@ -26,6 +26,7 @@ use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{self, BatchBuilder, Direction, StateStore, keys};
 use bristlecone_storage::vfs::Vfs;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, Membership, Raft, ServerState};
 use parking_lot::{Mutex, RwLock};
@@ -144,24 +145,26 @@ impl Groups {
     /// - [`Error::RowsLost`]: the state store is older than the start of the log.
     /// - [`Error::ExtentTaken`]: two stored groups own the same slot.
     /// - [`Error::Unsupported`]: a group has applied an entry of a feature level that this node does not support.
-    pub async fn open_existing(&self) -> Result<(), Error> {
-        let _changing = self.node.changing.lock().await;
-        let mut stored = Vec::new();
-        list_stored_groups(&*self.node.env.state, &mut stored).map_err(storage)?;
-        self.node.require_rows(&stored)?;
-        for id in stored {
-            match self.node.open(id).await {
-                // Its parent has just replayed the split. `open_children` waits for room to flush it.
-                Err(Error::Busy(_)) if self.node.snapshots.splits.is_unopened(id) => {}
-                opened => drop(opened?),
+    pub fn open_existing(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let _changing = self.node.changing.lock().await;
+            let mut stored = Vec::new();
+            list_stored_groups(&*self.node.env.state, &mut stored).map_err(storage)?;
+            self.node.require_rows(&stored)?;
+            for id in stored {
+                match self.node.open(id).await {
+                    // Its parent has just replayed the split. `open_children` waits for room to flush it.
+                    Err(Error::Busy(_)) if self.node.snapshots.splits.is_unopened(id) => {}
+                    opened => drop(opened?),
+                }
             }
-        }
-        let Env { tasks, config, .. } = &self.node.env;
-        let background_tasks =
-            [tasks.spawn(flush_and_purge(self.clone())), tasks.spawn(run_ticker(self.clone(), config.heartbeat))];
-        self.node.background_tasks.lock().extend(background_tasks);
-        self.node.background_tasks.lock().push(tasks.spawn(open_children(self.clone())));
-        Ok(())
+            let Env { tasks, config, .. } = &self.node.env;
+            let background_tasks =
+                [tasks.spawn(flush_and_purge(self.clone())), tasks.spawn(run_ticker(self.clone(), config.heartbeat))];
+            self.node.background_tasks.lock().extend(background_tasks);
+            self.node.background_tasks.lock().push(tasks.spawn(open_children(self.clone())));
+            Ok(())
+        })
     }
 
     /// Creates this node's replica of a new group. Every member must call this with the same arguments.
@@ -173,14 +176,14 @@ impl Groups {
     /// - [`Error::AlreadyExists`], [`Error::ExtentTaken`]: this node already has the group or some of its slots.
     /// - [`Error::Busy`]: the disk cannot take the unflushed rows.
     /// - [`Error::Storage`]: storage failed.
-    pub async fn create(
+    pub fn create(
         &self,
         id: GroupId,
         extent: record::Extent,
         voters: Members,
         learners: Members,
-    ) -> Result<Group, Error> {
-        self.create_at(id, extent, record::Cursor::default(), voters, learners).await
+    ) -> BoxFuture<'_, Result<Group, Error>> {
+        Box::pin(async move { self.create_at(id, extent, record::Cursor::default(), voters, learners).await })
     }
 
     /// Like [`Groups::create`], for a group whose rows are already in the store and were written up to `cursor`. Every
@@ -188,22 +191,24 @@ impl Groups {
     ///
     /// # Errors
     /// As for [`Groups::create`].
-    pub async fn create_at(
+    pub fn create_at(
         &self,
         id: GroupId,
         extent: record::Extent,
         cursor: record::Cursor,
         voters: Members,
         learners: Members,
-    ) -> Result<Group, Error> {
-        let members = voters.iter().chain(&learners);
-        let members: BTreeMap<NodeId, Member> =
-            members.map(|(node, address)| (*node, Member { address: address.clone() })).collect();
-        let membership = Membership::new(vec![voters.into_keys().collect()], members)
-            .map_err(|error| Error::Rejected(error.to_string()))?;
-        let membership = StoredMembership::new(Some(FIRST_LOG_ID), membership);
-        let extent = record::Extent { group_id: id, ..extent };
-        self.create_replica(id, AppliedState::new(Some(FIRST_LOG_ID), membership, cursor, Some(extent))).await
+    ) -> BoxFuture<'_, Result<Group, Error>> {
+        Box::pin(async move {
+            let members = voters.iter().chain(&learners);
+            let members: BTreeMap<NodeId, Member> =
+                members.map(|(node, address)| (*node, Member { address: address.clone() })).collect();
+            let membership = Membership::new(vec![voters.into_keys().collect()], members)
+                .map_err(|error| Error::Rejected(error.to_string()))?;
+            let membership = StoredMembership::new(Some(FIRST_LOG_ID), membership);
+            let extent = record::Extent { group_id: id, ..extent };
+            self.create_replica(id, AppliedState::new(Some(FIRST_LOG_ID), membership, cursor, Some(extent))).await
+        })
     }
 
     /// Creates an empty replica of an existing group. It is filled by a snapshot once the leader adds it as a learner.
@@ -211,9 +216,11 @@ impl Groups {
     /// # Errors
     /// [`Error::AlreadyExists`] if this node already has the group, [`Error::Busy`] if the disk cannot take the
     /// unflushed rows, or [`Error::Storage`] if storage failed.
-    pub async fn create_empty(&self, id: GroupId) -> Result<Group, Error> {
-        let nothing = AppliedState::new(Some(EMPTY_LOG_ID), StoredMembership::default(), Default::default(), None);
-        self.create_replica(id, nothing).await
+    pub fn create_empty(&self, id: GroupId) -> BoxFuture<'_, Result<Group, Error>> {
+        Box::pin(async move {
+            let nothing = AppliedState::new(Some(EMPTY_LOG_ID), StoredMembership::default(), Default::default(), None);
+            self.create_replica(id, nothing).await
+        })
     }
 
     /// Says whether a lack of CPU or disk time explains late messages. If so, elections begin and commits time out
@@ -258,50 +265,54 @@ impl Groups {
     /// # Errors
     /// [`Error::NoSuchGroup`] if the group is not open on this node, [`Error::Busy`] if the disk cannot take the
     /// unflushed rows, or [`Error::Storage`] if storage failed.
-    pub async fn remove(&self, id: GroupId) -> Result<(), Error> {
-        let _changing = self.node.changing.lock().await;
-        self.node.require_room_to_flush()?;
-        let removed = self.node.groups.write().remove(&id);
-        let group = removed.ok_or(Error::NoSuchGroup(id))?;
-        self.node.listed.send_replace(());
-        group.inner.shared.mark_removed();
-        group.shutdown().await;
-        let _group_rows = self.node.snapshots.splits.group_rows.lock().await;
-        let extent = self.node.snapshots.claimed(id);
-        let mut batch = BatchBuilder::new();
-        if let Some(extent) = &extent {
-            batch.delete_range(&slots(extent));
-        }
-        batch.delete_range(&keys::group_rows(id));
-        let batch = batch.finish().map_err(|error| Error::Rejected(error.to_string()))?;
-        // Empty the log first. After a crash, a log with entries but no rows would look like data loss.
-        self.node.empty_log(id).await?;
-        let store = self.node.env.state.clone();
-        let remove = move || {
-            store.write(&[batch])?;
-            store.flush()?;
-            match extent {
-                Some(extent) => store.reclaim(&slots(&extent)),
-                None => Ok(()),
+    pub fn remove(&self, id: GroupId) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let _changing = self.node.changing.lock().await;
+            self.node.require_room_to_flush()?;
+            let removed = self.node.groups.write().remove(&id);
+            let group = removed.ok_or(Error::NoSuchGroup(id))?;
+            self.node.listed.send_replace(());
+            group.inner.shared.mark_removed();
+            group.shutdown().await;
+            let _group_rows = self.node.snapshots.splits.group_rows.lock().await;
+            let extent = self.node.snapshots.claimed(id);
+            let mut batch = BatchBuilder::new();
+            if let Some(extent) = &extent {
+                batch.delete_range(&slots(extent));
             }
-        };
-        self.node.env.tasks.blocking(remove).await.map_err(storage)?;
-        self.node.snapshots.forget(id);
-        Ok(())
+            batch.delete_range(&keys::group_rows(id));
+            let batch = batch.finish().map_err(|error| Error::Rejected(error.to_string()))?;
+            // Empty the log first. After a crash, a log with entries but no rows would look like data loss.
+            self.node.empty_log(id).await?;
+            let store = self.node.env.state.clone();
+            let remove = move || {
+                store.write(&[batch])?;
+                store.flush()?;
+                match extent {
+                    Some(extent) => store.reclaim(&slots(&extent)),
+                    None => Ok(()),
+                }
+            };
+            self.node.env.tasks.blocking(remove).await.map_err(storage)?;
+            self.node.snapshots.forget(id);
+            Ok(())
+        })
     }
 
     /// Stops all groups and flushes their rows. The caller remains responsible for closing the log.
     ///
     /// # Errors
     /// [`Error::Busy`] if the disk cannot take the rows, or [`Error::Storage`] if the flush fails.
-    pub async fn shutdown(&self) -> Result<(), Error> {
-        let _changing = self.node.changing.lock().await;
-        for task in self.node.background_tasks.lock().drain(..) {
-            task.abort();
-        }
-        let groups = std::mem::take(&mut *self.node.groups.write());
-        futures::future::join_all(groups.values().map(Group::shutdown)).await;
-        self.flush().await
+    pub fn shutdown(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let _changing = self.node.changing.lock().await;
+            for task in self.node.background_tasks.lock().drain(..) {
+                task.abort();
+            }
+            let groups = std::mem::take(&mut *self.node.groups.write());
+            futures::future::join_all(groups.values().map(Group::shutdown)).await;
+            self.flush().await
+        })
     }
 
     async fn create_replica(&self, id: GroupId, applied: AppliedState) -> Result<Group, Error> {
@@ -357,61 +368,64 @@ impl Node {
     }
 
     /// Opens a stored group. The caller holds `changing`.
-    pub async fn open(&self, id: GroupId) -> Result<Group, Error> {
-        let env = &self.env;
-        let own_rows = self.snapshots.splits.group_rows.lock().await;
-        let shared = Shared::load(id, env.state.clone(), env.observer.clone())?.ok_or(Error::NoSuchGroup(id))?;
-        let shared = Arc::new(shared);
-        let applied = shared.applied();
-        UnsupportedLevel::check(applied.cursor.feature_level, env.config.feature_level_max)
-            .map_err(|error| Error::Unsupported(id, error))?;
-        self.snapshots.claim(id, applied.extent).map_err(Error::ExtentTaken)?;
-        drop(own_rows);
-        // The child of a split is not durable yet. A crash must not leave its log without its rows.
-        if shared.persisted()?.last_log_id < applied.log_id {
-            self.require_room_to_flush()?;
-            self.flush().await?;
-        }
-        self.align_log(id, &applied).await?;
-        let (transport, snapshots) = (env.transport.clone(), self.snapshots.clone());
-        let link = Link::new(env.node_id, shared.clone(), transport, snapshots, env.config.clone(), env.log.clone());
-        let link = Arc::new(link);
-        let log_store =
-            LogStore::new(shared.clone(), env.log.clone(), self.growth.clone(), env.config.append_bytes_max);
-        let machine = StateMachine::new(shared.clone(), self.snapshots.clone(), env.tasks.clone(), &env.config);
-        let machine_ended = machine.ended();
-        let core = async {
-            let core =
-                Raft::build(env.node_id, self.settings.clone(), Factory(link.clone()), log_store, machine).await?;
-            core.run();
-            Ok::<_, openraft::errors::Fatal<types::TypeConfig>>(core)
-        };
-        let core = self.context.enter(core).await.map_err(|error| Error::Storage(error.to_string()))?;
-        let (leads, leadership) = watch::channel(Leadership::default());
-        env.tasks.spawn(publish_leadership(core.clone(), env.node_id, leads, Arc::clone(&shared)));
-        let inner = Inner {
-            me: env.node_id,
-            core,
-            shared,
-            link,
-            log: env.log.clone(),
-            config: env.config.clone(),
-            leadership,
-            last_attempted_epoch: Mutex::new(EpochId { term: 0, restart: 0 }),
-            leader_contact: LeaderContact::new(),
-            sleep: Sleep::new(Arc::clone(&self.ticker)),
-            gate: Gate::default(),
-            kept_for_backup: AtomicU64::new(u64::MAX),
-            suspended: AtomicBool::new(false),
-            forked_at: OnceLock::new(),
-            refuses_entries: AtomicBool::new(false),
-            is_starved: Arc::clone(&self.is_starved),
-            machine_ended,
-        };
-        let group = Group { inner: Arc::new(inner) };
-        self.groups.write().insert(id, group.clone());
-        self.listed.send_replace(());
-        Ok(group)
+    pub fn open(&self, id: GroupId) -> BoxFuture<'_, Result<Group, Error>> {
+        Box::pin(async move {
+            let env = &self.env;
+            let own_rows = self.snapshots.splits.group_rows.lock().await;
+            let shared = Shared::load(id, env.state.clone(), env.observer.clone())?.ok_or(Error::NoSuchGroup(id))?;
+            let shared = Arc::new(shared);
+            let applied = shared.applied();
+            UnsupportedLevel::check(applied.cursor.feature_level, env.config.feature_level_max)
+                .map_err(|error| Error::Unsupported(id, error))?;
+            self.snapshots.claim(id, applied.extent).map_err(Error::ExtentTaken)?;
+            drop(own_rows);
+            // The child of a split is not durable yet. A crash must not leave its log without its rows.
+            if shared.persisted()?.last_log_id < applied.log_id {
+                self.require_room_to_flush()?;
+                self.flush().await?;
+            }
+            self.align_log(id, &applied).await?;
+            let (transport, snapshots) = (env.transport.clone(), self.snapshots.clone());
+            let link =
+                Link::new(env.node_id, shared.clone(), transport, snapshots, env.config.clone(), env.log.clone());
+            let link = Arc::new(link);
+            let log_store =
+                LogStore::new(shared.clone(), env.log.clone(), self.growth.clone(), env.config.append_bytes_max);
+            let machine = StateMachine::new(shared.clone(), self.snapshots.clone(), env.tasks.clone(), &env.config);
+            let machine_ended = machine.ended();
+            let core = async {
+                let core =
+                    Raft::build(env.node_id, self.settings.clone(), Factory(link.clone()), log_store, machine).await?;
+                core.run();
+                Ok::<_, openraft::errors::Fatal<types::TypeConfig>>(core)
+            };
+            let core = self.context.enter(core).await.map_err(|error| Error::Storage(error.to_string()))?;
+            let (leads, leadership) = watch::channel(Leadership::default());
+            env.tasks.spawn(publish_leadership(core.clone(), env.node_id, leads, Arc::clone(&shared)));
+            let inner = Inner {
+                me: env.node_id,
+                core,
+                shared,
+                link,
+                log: env.log.clone(),
+                config: env.config.clone(),
+                leadership,
+                last_attempted_epoch: Mutex::new(EpochId { term: 0, restart: 0 }),
+                leader_contact: LeaderContact::new(),
+                sleep: Sleep::new(Arc::clone(&self.ticker)),
+                gate: Gate::default(),
+                kept_for_backup: AtomicU64::new(u64::MAX),
+                suspended: AtomicBool::new(false),
+                forked_at: OnceLock::new(),
+                refuses_entries: AtomicBool::new(false),
+                is_starved: Arc::clone(&self.is_starved),
+                machine_ended,
+            };
+            let group = Group { inner: Arc::new(inner) };
+            self.groups.write().insert(id, group.clone());
+            self.listed.send_replace(());
+            Ok(group)
+        })
     }
 
     /// Reconciles a group's log with its rows after a restart.

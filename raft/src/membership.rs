@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -39,9 +40,11 @@ impl Group {
     ///
     /// # Errors
     /// The same as [`Group::change_voters`].
-    pub async fn add_learner(&self, node: NodeId, address: String) -> Result<(), Error> {
-        let change = ChangeMembers::AddNodes(BTreeMap::from([(node, Member { address })]));
-        self.change(change, true).await
+    pub fn add_learner(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let change = ChangeMembers::AddNodes(BTreeMap::from([(node, Member { address })]));
+            self.change(change, true).await
+        })
     }
 
     /// Waits until `node` is at most `lag` entries behind the leader.
@@ -50,19 +53,23 @@ impl Group {
     /// - [`Error::NotLeader`], [`Error::Stopped`]: this node is not the leader, or the group has stopped.
     /// - [`Error::Rejected`]: `node` is not a member.
     /// - [`Error::Timeout`]: `node` did not catch up within `wait`.
-    pub async fn wait_caught_up(&self, node: NodeId, lag: u64, wait: Duration) -> Result<(), Error> {
-        let near = |matched: Option<LogId>, last: u64| matched.map_or(0, |id| id.index) + lag >= last;
-        self.wait_matched(node, wait, near).await
+    pub fn wait_caught_up(&self, node: NodeId, lag: u64, wait: Duration) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let near = |matched: Option<LogId>, last: u64| matched.map_or(0, |id| id.index) + lag >= last;
+            self.wait_matched(node, wait, near).await
+        })
     }
 
     /// Waits for at most one lease until `node` has all current entries, which shows that replication to it works.
     ///
     /// # Errors
     /// The same as [`Group::wait_caught_up`].
-    pub async fn wait_following(&self, node: NodeId) -> Result<(), Error> {
-        let last = self.status().last_index;
-        self.wait_matched(node, self.inner.config.lease(), |matched, _| matched.is_some_and(|id| id.index >= last))
-            .await
+    pub fn wait_following(&self, node: NodeId) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let last = self.status().last_index;
+            self.wait_matched(node, self.inner.config.lease(), |matched, _| matched.is_some_and(|id| id.index >= last))
+                .await
+        })
     }
 
     /// Replaces the set of voters. Former voters become learners.
@@ -72,8 +79,8 @@ impl Group {
     /// - [`Error::Busy`]: another change is in progress, or the leader has not committed an entry yet.
     /// - [`Error::Rejected`]: the change is invalid, for example because a new voter is not a learner yet.
     /// - [`Error::Timeout`]: the change was not applied within 10 seconds. It may still take effect.
-    pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), Error> {
-        self.change(ChangeMembers::ReplaceAllVoters(voters), true).await
+    pub fn change_voters(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move { self.change(ChangeMembers::ReplaceAllVoters(voters), true).await })
     }
 
     /// Returns the target voters if the group is in a joint configuration.
@@ -91,20 +98,22 @@ impl Group {
     ///
     /// # Errors
     /// [`Error::Rejected`] if `node` is the last voter, or any error of [`Group::change_voters`].
-    pub async fn remove_member(&self, node: NodeId) -> Result<(), Error> {
-        let voters: BTreeSet<NodeId> = {
-            let metrics = self.inner.core.server_metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.membership().voter_ids().collect()
-        };
-        if voters.contains(&node) {
-            let left: BTreeSet<NodeId> = voters.into_iter().filter(|voter| *voter != node).collect();
-            if left.is_empty() {
-                return Err(Error::Rejected("cannot remove the last voter".to_string()));
+    pub fn remove_member(&self, node: NodeId) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let voters: BTreeSet<NodeId> = {
+                let metrics = self.inner.core.server_metrics();
+                let metrics = metrics.borrow_watched();
+                metrics.membership_config.membership().voter_ids().collect()
+            };
+            if voters.contains(&node) {
+                let left: BTreeSet<NodeId> = voters.into_iter().filter(|voter| *voter != node).collect();
+                if left.is_empty() {
+                    return Err(Error::Rejected("cannot remove the last voter".to_string()));
+                }
+                return self.change(ChangeMembers::ReplaceAllVoters(left), false).await;
             }
-            return self.change(ChangeMembers::ReplaceAllVoters(left), false).await;
-        }
-        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node])), true).await
+            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node])), true).await
+        })
     }
 
     /// Transfers leadership to the voter `to`: waits until it has the last entry, then asks it to start an election.
@@ -116,36 +125,40 @@ impl Group {
     /// - [`Error::NotLeader`]: this node is not the leader, or a node other than `to` was elected.
     /// - [`Error::Timeout`]: `to` did not catch up within one lease, or no leader was elected within three.
     /// - [`Error::Stopped`]: the group has stopped.
-    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), Error> {
-        if to == self.inner.me {
-            return Err(Error::Rejected("a node cannot transfer leadership to itself".to_string()));
-        }
-        let wait = self.inner.config.lease();
-        let all = |matched: Option<LogId>, last: u64| matched.is_some_and(|id| id.index >= last);
-        self.wait_matched(to, wait, all).await?;
-        if !self.status().voters.contains(&to) {
-            return Err(Error::Rejected(format!("node {to} is not a voter")));
-        }
-        self.wake();
-        self.inner.core.trigger().transfer_leader(to).await.map_err(|_| Error::Stopped)?;
-        let mut leadership = self.leadership();
-        match timeout(wait * 3, leadership.wait_for(|now| !now.is_local && now.leader.is_some())).await {
-            Ok(Ok(now)) if now.leader == Some(to) => Ok(()),
-            Ok(Ok(now)) => Err(Error::NotLeader { hint: now.leader }),
-            Ok(Err(_)) => Err(Error::Stopped),
-            Err(_) => Err(Error::Timeout("a leadership transfer")),
-        }
+    pub fn transfer_leader(&self, to: NodeId) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            if to == self.inner.me {
+                return Err(Error::Rejected("a node cannot transfer leadership to itself".to_string()));
+            }
+            let wait = self.inner.config.lease();
+            let all = |matched: Option<LogId>, last: u64| matched.is_some_and(|id| id.index >= last);
+            self.wait_matched(to, wait, all).await?;
+            if !self.status().voters.contains(&to) {
+                return Err(Error::Rejected(format!("node {to} is not a voter")));
+            }
+            self.wake();
+            self.inner.core.trigger().transfer_leader(to).await.map_err(|_| Error::Stopped)?;
+            let mut leadership = self.leadership();
+            match timeout(wait * 3, leadership.wait_for(|now| !now.is_local && now.leader.is_some())).await {
+                Ok(Ok(now)) if now.leader == Some(to) => Ok(()),
+                Ok(Ok(now)) => Err(Error::NotLeader { hint: now.leader }),
+                Ok(Err(_)) => Err(Error::Stopped),
+                Err(_) => Err(Error::Timeout("a leadership transfer")),
+            }
+        })
     }
 
     /// Starts an election immediately, for example after all replicas of a new group have been created.
     ///
     /// # Errors
     /// [`Error::Rejected`] if this replica is suspended, or [`Error::Stopped`] if the group has stopped.
-    pub async fn elect(&self) -> Result<(), Error> {
-        if self.is_suspended() {
-            return Err(Error::Rejected("the replica is suspended".to_string()));
-        }
-        self.inner.core.trigger().elect(true).await.map_err(|_| Error::Stopped)
+    pub fn elect(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            if self.is_suspended() {
+                return Err(Error::Rejected("the replica is suspended".to_string()));
+            }
+            self.inner.core.trigger().elect(true).await.map_err(|_| Error::Stopped)
+        })
     }
 
     async fn change(&self, change: ChangeMembers<NodeId, Member>, retain: bool) -> Result<(), Error> {

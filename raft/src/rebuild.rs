@@ -110,9 +110,11 @@ impl Rebuild {
     /// # Errors
     /// - [`Error::Rejected`]: the rows are corrupt, missing or too old. Fetch them instead.
     /// - [`Error::Storage`], [`Error::Unsupported`]: the node must stop.
-    pub async fn copy(&self, group: GroupId, previous: &Arc<dyn StateStore>) -> Result<(), Error> {
-        let exported = self.inner.snapshots.export_from(previous.clone(), group).await;
-        self.install(group, exported.map_err(|error| Error::Rejected(error.to_string()))?, None).await
+    pub fn copy<'a>(&'a self, group: GroupId, previous: &'a Arc<dyn StateStore>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let exported = self.inner.snapshots.export_from(previous.clone(), group).await;
+            self.install(group, exported.map_err(|error| Error::Rejected(error.to_string()))?, None).await
+        })
     }
 
     /// Fetches a group's rows from its replica on node `from`.
@@ -120,14 +122,16 @@ impl Rebuild {
     /// # Errors
     /// - [`Error::Rejected`], [`Error::Busy`]: that node cannot supply them now. Try another one, or retry later.
     /// - [`Error::Storage`], [`Error::Unsupported`]: the node must stop.
-    pub async fn fetch(&self, group: GroupId, from: NodeId) -> Result<(), Error> {
-        let Inner { snapshots, expected, .. } = &*self.inner;
-        let transfer = snapshots.new_transfer_id();
-        *expected.lock() = Some((group, transfer));
-        let fetched = self.receive(group, from, transfer).await;
-        *expected.lock() = None;
-        let (files, vote) = fetched.inspect_err(|_| snapshots.forget(group))?;
-        self.install(group, files, Some(vote)).await
+    pub fn fetch(&self, group: GroupId, from: NodeId) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let Inner { snapshots, expected, .. } = &*self.inner;
+            let transfer = snapshots.new_transfer_id();
+            *expected.lock() = Some((group, transfer));
+            let fetched = self.receive(group, from, transfer).await;
+            *expected.lock() = None;
+            let (files, vote) = fetched.inspect_err(|_| snapshots.forget(group))?;
+            self.install(group, files, Some(vote)).await
+        })
     }
 
     /// Handles a request that `from` sent with [`crate::Transport::call`], and returns the encoded response. To Raft,

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::planted;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -76,18 +77,25 @@ impl Group {
     /// # Errors
     /// As for [`Group::propose`]. The split is also [`ProposeError::Rejected`] if a half would have no slots, or while
     /// the voters are changing.
-    pub async fn split(&self, epoch: &Epoch, decision: Decision, split: Split) -> Result<Applied, ProposeError> {
-        if self.unfinished_voters().is_some() {
-            return Err(ProposeError::Rejected);
-        }
-        let applied = self.propose_as(Kind::Split(split), epoch, decision).await?;
-        // The child has no quorum until the followers learn of the commit.
-        for node in self.members().into_keys() {
-            self.inner.link.hurry(node);
-        }
-        // This fails only if the core has stopped.
-        drop(self.inner.core.trigger().heartbeat().await);
-        Ok(applied)
+    pub fn split<'a>(
+        &'a self,
+        epoch: &'a Epoch,
+        decision: Decision,
+        split: Split,
+    ) -> BoxFuture<'a, Result<Applied, ProposeError>> {
+        Box::pin(async move {
+            if self.unfinished_voters().is_some() {
+                return Err(ProposeError::Rejected);
+            }
+            let applied = self.propose_as(Kind::Split(split), epoch, decision).await?;
+            // The child has no quorum until the followers learn of the commit.
+            for node in self.members().into_keys() {
+                self.inner.link.hurry(node);
+            }
+            // This fails only if the core has stopped.
+            drop(self.inner.core.trigger().heartbeat().await);
+            Ok(applied)
+        })
     }
 }
 

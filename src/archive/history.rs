@@ -7,6 +7,7 @@ use bristlecone_base::memory;
 use bristlecone_proto::archive::header::Kind;
 use bristlecone_proto::archive::{Batches, Block, HistoryHeader};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use super::object::{self, Layout};
 use super::{Archive, Error, Result, Run, names, unless_missing};
@@ -83,10 +84,12 @@ impl Archive {
     ///
     /// # Errors
     /// The store failed, or the object is corrupt or belongs to another run.
-    pub async fn open_history(&self, run: &Run) -> Result<Option<History>> {
-        let key = names::run_key(&self.namespace_id, run, names::HISTORY)?;
-        let Some((layout, start)) = self.read_layout(&key).await? else { return Ok(None) };
-        History::new(self, key, layout, start).map(Some)
+    pub fn open_history<'a>(&'a self, run: &'a Run) -> BoxFuture<'a, Result<Option<History>>> {
+        Box::pin(async move {
+            let key = names::run_key(&self.namespace_id, run, names::HISTORY)?;
+            let Some((layout, start)) = self.read_layout(&key).await? else { return Ok(None) };
+            History::new(self, key, layout, start).map(Some)
+        })
     }
 
     /// Reads an object's header, and returns it with the bytes that were fetched. `None` if there is no such object.

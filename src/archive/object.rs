@@ -16,8 +16,8 @@ use std::ops::Range;
 
 use bristlecone_objects::{Keys, frame};
 use bristlecone_proto::archive::{Block, Header, header};
+use bristlecone_proto::{Message, impl_message};
 use bytes::{Buf, BufMut, Bytes};
-use prost::Message;
 
 use super::{Archive, Error, Result};
 
@@ -200,13 +200,15 @@ pub(super) fn slice(object: &Bytes, range: &Range<u64>) -> Option<Bytes> {
 }
 
 /// The event ids of a batch, which is otherwise left undecoded.
-#[derive(Message)]
+#[derive(prost::Message)]
 struct BatchIds {
     #[prost(message, repeated, tag = "1")]
     events: Vec<EventId>,
 }
 
-#[derive(Message)]
+impl_message!(BatchIds);
+
+#[derive(prost::Message)]
 struct EventId {
     #[prost(int64, tag = "1")]
     event_id: i64,

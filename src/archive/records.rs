@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bristlecone_machine::time;
 use bristlecone_proto::archive::Block;
 use bristlecone_proto::archive::header::Kind;
+use bristlecone_proto::{Message, impl_message};
 use bytes::Bytes;
-use prost::Message;
 
 use super::names::{self, RecordsName};
 use super::object::{self, Layout};
@@ -30,11 +30,13 @@ pub(super) struct RecordsObject {
 }
 
 /// `Records` with its elements left encoded, because a decoded record is several times larger.
-#[derive(Message)]
+#[derive(prost::Message)]
 struct EncodedRecords {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     records: Vec<Bytes>,
 }
+
+impl_message!(EncodedRecords);
 
 impl RecordsObject {
     /// Checks the header of a whole object.

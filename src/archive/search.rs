@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use bristlecone_base::memory;
 use bristlecone_machine::time::UnixNanos;
+use bristlecone_proto::Message;
 use bristlecone_query::{Filter, Sort};
-use futures::future::try_join_all;
-use prost::Message;
+use futures::future::{BoxFuture, try_join_all};
 use tokio::time::Instant;
 
 use super::candidates::Candidates;
@@ -81,41 +81,44 @@ impl Archive {
     /// # Errors
     /// The store failed, an object is corrupt, or the call has no memory. [`Error::Invalid`] if the filter asks for
     /// groups or for another order.
-    pub async fn search(&self, search: Search) -> Result<Page> {
-        let Search { filter, after, rows_max, until } = search;
-        check_filter(&filter)?;
-        let (oldest, newest) = scope::close_times(filter.condition.as_ref()).into_inner();
-        let ceiling = after.into_iter().fold(Position::above(newest), Position::min);
-        let newest = if ceiling.run_id.is_empty() { ceiling.close_time.saturating_sub(1) } else { ceiling.close_time };
-        let mut matches = Matches {
-            filter: Arc::clone(&filter),
-            ceiling,
-            floor: None,
-            hits: BTreeMap::new(),
-            rows_max: rows_max.max(1),
-            bytes: 0,
-        };
-        if newest < oldest {
-            return Ok(matches.into_last_page());
-        }
-        let mut candidates = Candidates::new(self, filter.condition.as_ref(), oldest..=newest).await?;
-        let mut charged = 0;
-        while let Some(frontier) = candidates.frontier() {
-            let is_late = Instant::now() >= until;
-            if matches.is_full_above(frontier) || (is_late && frontier < newest) {
-                return Ok(matches.into_page_above(frontier));
+    pub fn search(&self, search: Search) -> BoxFuture<'_, Result<Page>> {
+        Box::pin(async move {
+            let Search { filter, after, rows_max, until } = search;
+            check_filter(&filter)?;
+            let (oldest, newest) = scope::close_times(filter.condition.as_ref()).into_inner();
+            let ceiling = after.into_iter().fold(Position::above(newest), Position::min);
+            let newest =
+                if ceiling.run_id.is_empty() { ceiling.close_time.saturating_sub(1) } else { ceiling.close_time };
+            let mut matches = Matches {
+                filter: Arc::clone(&filter),
+                ceiling,
+                floor: None,
+                hits: BTreeMap::new(),
+                rows_max: rows_max.max(1),
+                bytes: 0,
+            };
+            if newest < oldest {
+                return Ok(matches.into_last_page());
             }
-            if candidates.is_ready() || (is_late && candidates.has_listed()) {
-                let (objects, bytes) = candidates.take();
-                matches = self.read_into(matches, objects, bytes).await?;
-                // Decoded records and their conversion to a response take a multiple of the encoded size.
-                memory::hold(4 * matches.bytes.saturating_sub(charged))?;
-                charged = charged.max(matches.bytes);
-            } else {
-                candidates.list_more().await?;
+            let mut candidates = Candidates::new(self, filter.condition.as_ref(), oldest..=newest).await?;
+            let mut charged = 0;
+            while let Some(frontier) = candidates.frontier() {
+                let is_late = Instant::now() >= until;
+                if matches.is_full_above(frontier) || (is_late && frontier < newest) {
+                    return Ok(matches.into_page_above(frontier));
+                }
+                if candidates.is_ready() || (is_late && candidates.has_listed()) {
+                    let (objects, bytes) = candidates.take();
+                    matches = self.read_into(matches, objects, bytes).await?;
+                    // Decoded records and their conversion to a response take a multiple of the encoded size.
+                    memory::hold(4 * matches.bytes.saturating_sub(charged))?;
+                    charged = charged.max(matches.bytes);
+                } else {
+                    candidates.list_more().await?;
+                }
             }
-        }
-        Ok(matches.into_last_page())
+            Ok(matches.into_last_page())
+        })
     }
 
     /// Fetches objects concurrently, and adds their matches.

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use bristlecone_machine::time;
 use bristlecone_objects::{BlobUri, Fault, ModelBlobs, Stores};
+use bristlecone_proto::Message;
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::history::v1::{self as api, HistoryEvent};
 use bristlecone_query::Filter;
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::{Archive, Error, HistoryLocation, Record, Result, Run, Search, run_of};

@@ -2,11 +2,11 @@
 
 use bristlecone_objects as objects;
 use bristlecone_objects::Object;
+use bristlecone_proto::Message;
 use bristlecone_proto::archive::header::Kind;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{self as api, HistoryEvent};
 use futures::{StreamExt, TryStreamExt, stream};
-use prost::Message;
 
 use super::names::{self, RecordsName};
 use super::records::RecordsObject;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::time::UnixNanos;
+use bristlecone_proto::Message;
 use bristlecone_proto::archive::header::Kind;
 use bristlecone_proto::archive::{Batches, HistoryHeader, NamespaceHeader, Records, RecordsHeader};
 use bristlecone_proto::record::Namespace;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use prost::Message;
 
 use super::object::{Builder, end_of_batch};
 use super::{Archive, Error, HistoryLocation, REQUESTS_MAX, Record, Result, Run, names, run_of};

@@ -5,12 +5,12 @@
 
 use std::ops::ControlFlow;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::backup::{Chunk, GroupPosition};
 use bristlecone_proto::raft::{Extent, GroupState};
 use bristlecone_raft::extent_keys;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Read, keys};
 use bytes::Bytes;
-use prost::Message;
 
 use super::Error;
 

@@ -14,12 +14,12 @@
 
 use bristlecone_objects::Object;
 use bristlecone_objects::frame::FRAMING_BYTES;
+use bristlecone_proto::Message;
 use bristlecone_proto::backup::Point;
 use bristlecone_storage::runtime::UnixNanos;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
-use prost::Message;
 
 pub(super) const BASES: &str = "bases";
 pub(super) const LEASES: &str = "leases";

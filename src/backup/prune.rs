@@ -20,6 +20,7 @@ use std::time::Duration;
 use bristlecone_objects::Object;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 
@@ -94,26 +95,28 @@ impl Repository {
     /// # Errors
     /// As for [`Repository::open_point`] on a point that must remain, in which case nothing was deleted, or
     /// [`Error::Store`].
-    pub async fn prune(&self, options: PruneOptions, progress: Progress) -> Result<Pruned, Error> {
-        let keep = UnixNanos::try_from(options.keep.as_nanos()).unwrap_or(UnixNanos::MAX);
-        let replaced = self.replaced_before(options.now.saturating_sub(keep), options).await?;
-        // Leases come last, because reading back can take long.
-        let cutoff = self.oldest_leased(options).await?.map_or(replaced, |leased| leased.min(replaced));
-        // List the bases first: one that is started and finished during the survey must not look abandoned.
-        let mut bases = self.store.list_dirs(names::BASES).await?;
-        bases.retain(|id| names::time_of(id).is_some());
-        let survey = self.survey(cutoff).await?;
-        let oldest_kept = survey.kept.values().min_by_key(|point| &point.id).cloned();
-        let pruned = Pruned { oldest_kept, ..Pruned::default() };
-        let mut pruner = Pruner { repository: self, options, progress, pruned };
-        pruner.delete_points(cutoff).await?;
-        pruner.delete_bases(&survey, &bases).await?;
-        match self.log_starts(&survey).await {
-            Ok(starts) => pruner.delete_log(starts).await?,
-            Err(error @ Error::Store(_)) => return Err(error),
-            Err(error) => pruner.pruned.log_kept_because = Some(error.to_string()),
-        }
-        Ok(pruner.pruned)
+    pub fn prune(&self, options: PruneOptions, progress: Progress) -> BoxFuture<'_, Result<Pruned, Error>> {
+        Box::pin(async move {
+            let keep = UnixNanos::try_from(options.keep.as_nanos()).unwrap_or(UnixNanos::MAX);
+            let replaced = self.replaced_before(options.now.saturating_sub(keep), options).await?;
+            // Leases come last, because reading back can take long.
+            let cutoff = self.oldest_leased(options).await?.map_or(replaced, |leased| leased.min(replaced));
+            // List the bases first: one that is started and finished during the survey must not look abandoned.
+            let mut bases = self.store.list_dirs(names::BASES).await?;
+            bases.retain(|id| names::time_of(id).is_some());
+            let survey = self.survey(cutoff).await?;
+            let oldest_kept = survey.kept.values().min_by_key(|point| &point.id).cloned();
+            let pruned = Pruned { oldest_kept, ..Pruned::default() };
+            let mut pruner = Pruner { repository: self, options, progress, pruned };
+            pruner.delete_points(cutoff).await?;
+            pruner.delete_bases(&survey, &bases).await?;
+            match self.log_starts(&survey).await {
+                Ok(starts) => pruner.delete_log(starts).await?,
+                Err(error @ Error::Store(_)) => return Err(error),
+                Err(error) => pruner.pruned.log_kept_because = Some(error.to_string()),
+            }
+            Ok(pruner.pruned)
+        })
     }
 
     /// Returns the time before which the points have a replacement that was read back. It is not after `cutoff`.

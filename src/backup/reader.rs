@@ -10,10 +10,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::backup::{Chunk, GroupPosition, LogSegment};
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Op};
 use bytes::Bytes;
-use prost::Message;
 use tokio::task::JoinHandle;
 
 use super::chunk::{group_of, keys_of, range_of};

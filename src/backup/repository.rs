@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bristlecone_machine::time;
 use bristlecone_objects as objects;
 use bristlecone_objects::{BlobUri, KeyId, Keys, Object, Store, frame};
+use bristlecone_proto::Message;
 use bristlecone_proto::backup::{Base, Chunk, LogSegment, Point};
 use bristlecone_storage::runtime::{Entropy, Tasks, UnixNanos};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
-use prost::Message;
 
 use super::chunk::group_of;
 use super::{Cut, Error, PointRef, names, plan};

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bristlecone_proto::backup::{Chunk, GroupBase, GroupPosition, LogSegment, Point};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -89,9 +90,16 @@ impl Repository {
     /// # Errors
     /// [`Error::Store`], or [`Error::Key`] or [`Error::Refused`] if none of the points can be opened. None says
     /// that a backup is faulty.
-    pub async fn verify(&self, points: &[PointRef], planned: Progress, progress: Progress) -> Result<Verified, Error> {
-        let (repository, limits, verified) = (self.clone(), ReadLimits::default(), Verified::default());
-        Verifier { repository, limits, planned, progress, verified }.run(points).await
+    pub fn verify<'a>(
+        &'a self,
+        points: &'a [PointRef],
+        planned: Progress,
+        progress: Progress,
+    ) -> BoxFuture<'a, Result<Verified, Error>> {
+        Box::pin(async move {
+            let (repository, limits, verified) = (self.clone(), ReadLimits::default(), Verified::default());
+            Verifier { repository, limits, planned, progress, verified }.run(points).await
+        })
     }
 
     /// Like [`Repository::verify`], within `limits`.

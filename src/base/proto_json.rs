@@ -4,9 +4,8 @@
 use std::cell::Cell;
 use std::sync::LazyLock;
 
-use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
+use bristlecone_proto::{API_DESCRIPTORS, DecodeError, Name, OWN_DESCRIPTORS};
 use bytes::{Buf, Bytes};
-use prost::{DecodeError, Name};
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor};
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
@@ -49,7 +48,8 @@ pub fn from_slice<M: Name + Default>(json: &[u8]) -> Result<M, String> {
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let mut parser = serde_json::Deserializer::from_slice(json);
     let dynamic = DynamicMessage::deserialize_with_options(descriptor_of::<M>(), &mut parser, &options);
-    dynamic.map_err(|error| error.to_string())?.transcode_to().map_err(|error| error.to_string())
+    let encoded = prost::Message::encode_to_vec(&dynamic.map_err(|error| error.to_string())?);
+    M::decode(encoded.as_slice()).map_err(|error| error.to_string())
 }
 
 /// Decodes a message that a client has sent in a payload, in binary or JSON form.

@@ -20,11 +20,11 @@ use std::sync::Arc;
 use bristlecone_proto::entity::{
     ActivityTaskToken, CompletionToken, HistoryPageToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken,
 };
+use bristlecone_proto::{Message, impl_message};
 use bristlecone_storage::planted;
 use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, KeyInit, Mac};
 use parking_lot::RwLock;
-use prost::Message;
 use sha2::Sha256;
 
 const FORMAT: u8 = 1;
@@ -69,7 +69,7 @@ impl Token for HistoryPageToken {
 }
 
 /// A position in a list of executions.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ListPageToken {
     /// Sort key of the last row returned.
     #[prost(bytes = "bytes", tag = "1")]
@@ -90,7 +90,7 @@ impl Token for ListPageToken {
 }
 
 /// A position in a list that is sorted by name, such as namespaces or workers.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct NamePageToken {
     /// The last name returned.
     #[prost(string, tag = "1")]
@@ -105,7 +105,7 @@ impl Token for NamePageToken {
 }
 
 /// The version of a standalone activity or Nexus operation that a long-polling client has seen.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ActivityChangeToken {
     /// Id of the activity's namespace.
     #[prost(string, tag = "1")]
@@ -120,6 +120,8 @@ pub struct ActivityChangeToken {
     #[prost(int64, tag = "4")]
     pub transitions: i64,
 }
+
+impl_message!(ListPageToken, NamePageToken, ActivityChangeToken);
 
 impl Token for ActivityChangeToken {
     const KIND: u8 = 20;
@@ -163,14 +165,17 @@ impl Tokens {
     pub fn seal<T: Token>(&self, token: &T) -> Bytes {
         let has_timeline = self.timeline != 0 && !T::SURVIVES_RESTORE;
         let format = if has_timeline { FORMAT_WITH_TIMELINE } else { FORMAT };
-        let mut sealed = BytesMut::with_capacity(HEADER_BYTES + size_of::<u64>() + token.encoded_len());
+        let token_bytes = token.encoded_len();
+        let mut sealed = BytesMut::with_capacity(HEADER_BYTES + size_of::<u64>() + token_bytes);
         sealed.put_u8(format);
         sealed.put_u8(T::KIND);
         sealed.put_bytes(0, MAC_BYTES);
         if has_timeline {
             sealed.put_u64(self.timeline);
         }
-        token.encode(&mut sealed).expect("a BytesMut grows as needed");
+        let start = sealed.len();
+        sealed.resize(start + token_bytes, 0);
+        token.encode_into(sealed.split_at_mut(start).1);
         let (header, body) = sealed.split_at_mut(HEADER_BYTES);
         let mac = self.mac(format, T::KIND, body).finalize().into_bytes();
         for (slot, byte) in header.iter_mut().skip(2).zip(mac) {

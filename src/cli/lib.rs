@@ -149,7 +149,7 @@ enum Command {
     /// Generate a shell completion script.
     #[command(after_help = help::COMPLETION)]
     Completion(completion::Args),
-    /// Print the version and the commit that it was built from.
+    /// Print the version, the commit that it was built from, and whether it is a quick build.
     Version(version::Args),
 }
 

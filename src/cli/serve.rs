@@ -6,6 +6,7 @@ use std::future::Future;
 use anyhow::Context;
 use bristlecone_node::NodeConfig;
 use bristlecone_node::server::{Error, Server, ServerInfo};
+use futures::FutureExt;
 use tokio::runtime::Runtime;
 
 use super::Outcome;
@@ -25,7 +26,8 @@ pub(super) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> a
 
 /// Runs a command, then shuts the runtime down without waiting for other tasks.
 pub(super) fn finish<T>(runtime: Runtime, command: impl Future<Output = T>) -> T {
-    let outcome = runtime.block_on(command);
+    // Boxed, so that the runtime is compiled once instead of for each command.
+    let outcome = runtime.block_on(command.boxed_local());
     // Any remaining tasks belong to a node that has stopped or failed.
     runtime.shutdown_background();
     outcome

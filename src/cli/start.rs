@@ -61,4 +61,7 @@ fn announce(info: &ServerInfo) {
         cluster_id = info.cluster_id,
         "node started"
     );
+    if let Some(notice) = super::version::quick_build_notice() {
+        tracing::info!("{notice}");
+    }
 }

@@ -257,7 +257,8 @@ fn banner(
     let scheme = if has_tls { "https" } else { "http" };
     let http = info.http_address.map_or(String::new(), |address| format!("HTTP:     {scheme}://{address}\n"));
     let (version, api, ui) = (bristlecone_node::VERSION, &info.api_address, ui.unwrap_or_default());
-    format!("Bristlecone {version}\n\nServer:   {api}\n{ui}{http}{metrics}Data:     {data}\n")
+    let notice = super::version::quick_build_notice().map_or(String::new(), |notice| format!("{notice}\n"));
+    format!("Bristlecone {version}\n{notice}\nServer:   {api}\n{ui}{http}{metrics}Data:     {data}\n")
 }
 
 /// Runs `bristlecone PORT [FLAGS]` as `start-dev`. Time-skipping test environments launch their server that way. They

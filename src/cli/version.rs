@@ -1,6 +1,6 @@
-//! `bristlecone version`: prints the version and the commit.
+//! `bristlecone version`: prints the version, the commit and the kind of build.
 
-use bristlecone_node::COMMIT;
+use bristlecone_node::{BUILD, COMMIT};
 use bristlecone_proto::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 use serde_json::json;
 
@@ -18,16 +18,28 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     let version = bristlecone_node::VERSION;
     match args.output {
-        Output::Table => print_line(format_args!("bristlecone {version} (commit {COMMIT})")),
+        Output::Table => {
+            print_line(format_args!("bristlecone {version} (commit {COMMIT})"));
+            quick_build_notice().into_iter().for_each(print_line);
+        }
         Output::Json => {
             print_json(&json!({
                 "name": "bristlecone",
                 "version": version,
                 "commit": COMMIT,
+                "build": BUILD,
                 "feature_level_min": FEATURE_LEVEL_MIN,
                 "feature_level_max": FEATURE_LEVEL_MAX,
             }));
         }
     }
     Ok(Outcome::Done)
+}
+
+/// Returns a sentence for the user of a quick build, and `None` in a release build.
+pub(crate) fn quick_build_notice() -> Option<&'static str> {
+    (BUILD == "quick").then_some(
+        "This is a quick build. It needs several times the CPU of a release build, so do not use it for benchmarks or \
+         in production.",
+    )
 }

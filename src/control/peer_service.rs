@@ -15,6 +15,7 @@ use bristlecone_engine::routing::{
 };
 use bristlecone_machine::input::Properties;
 use bristlecone_machine::reply;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::join_reply::Conflict;
 use bristlecone_proto::node::{
@@ -27,7 +28,6 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::Instant;
 
 use crate::doctor::Diagnoser;

@@ -9,6 +9,7 @@ pub mod loader;
 pub mod matching;
 pub mod metadata;
 pub mod nexus;
+pub mod put_row;
 pub mod routing;
 pub mod shard;
 pub mod visibility;

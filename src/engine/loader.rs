@@ -13,14 +13,13 @@ use bristlecone_machine::entity::cold::ColdId;
 use bristlecone_machine::entity::load::Loader;
 use bristlecone_machine::{Entity, Row, Run};
 use bristlecone_proto::entity::{EntityId, Send};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::{DecodeError, Message, record};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::panic_message;
 use bristlecone_storage::state::keys::{self, Attribute, EntityRow, Id, IndexValue, Key, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use bytes::Bytes;
-use prost::{DecodeError, Message};
 
 /// A batch of events as it is stored.
 #[derive(Debug)]

@@ -116,7 +116,7 @@ pub trait NamespaceLookup: core::fmt::Debug {
         if is_json {
             return Err("JSON is not supported".into());
         }
-        prost::Message::decode(data.clone()).map_err(|error| alloc::format!("{error}"))
+        bristlecone_proto::Message::decode(data.clone()).map_err(|error| alloc::format!("{error}"))
     }
 }
 

@@ -6,12 +6,12 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 
+use bristlecone_proto::Name;
 use bristlecone_proto::entity::{Done, Rejection, Reply, reply};
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_proto::temporal::api::errordetails::v1 as errordetails;
 use bristlecone_proto::temporal::api::errordetails::v1::multi_operation_execution_failure::OperationStatus;
 use bristlecone_proto::temporal::api::failure::v1::MultiOperationExecutionAborted;
-use prost::{Message, Name};
 use prost_types::Any;
 
 /// gRPC status codes that rejections use.
@@ -74,7 +74,7 @@ pub fn plain(code: i32, message: impl Into<String>) -> Rejection {
 }
 
 /// Returns a rejection with a typed detail.
-pub fn with_detail<M: Message + Name>(code: i32, message: impl Into<String>, detail: &M) -> Rejection {
+pub fn with_detail<M: Name>(code: i32, message: impl Into<String>, detail: &M) -> Rejection {
     let value = detail.encode_to_vec();
     let type_url = format!("type.googleapis.com/{}", M::full_name());
     Rejection { code, message: message.into(), detail: Some(Any { type_url, value }) }

@@ -34,7 +34,6 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 
 use bristlecone_proto::entity::{Rejection, input, reply::Kind};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{ScheduleOverlapPolicy, WorkflowIdReusePolicy};
 use bristlecone_proto::temporal::api::schedule::v1::{
     BackfillRequest, Schedule as ApiSchedule, ScheduleAction, SchedulePatch, SchedulePolicies, ScheduleSpec,
@@ -45,8 +44,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     CreateScheduleRequest, CreateScheduleResponse, ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,
     PatchScheduleRequest, UpdateScheduleRequest,
 };
+use bristlecone_proto::{Message, record};
 use bytes::Bytes;
-use prost::Message;
 
 use crate::context::Limits;
 use crate::entity::draft::Draft;

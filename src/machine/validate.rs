@@ -27,8 +27,7 @@ use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflow::v1::VersioningOverride;
-use bristlecone_proto::{EntityKind, Feature};
-use prost::Message;
+use bristlecone_proto::{EntityKind, Feature, Message};
 use prost_types::Duration;
 
 use crate::context::{Limits, StepContext};

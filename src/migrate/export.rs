@@ -39,7 +39,7 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus::Runnin
 use bristlecone_query::{Check, Filter, Value};
 use bristlecone_storage::planted;
 use futures::FutureExt;
-use futures::future::try_join;
+use futures::future::{BoxFuture, try_join};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -102,22 +102,24 @@ struct State {
 }
 
 /// Exports namespaces, one at a time, until the node stops.
-pub async fn run(ctx: Context) {
-    let essence = |id: &str, it: &Migration| {
-        (id.to_owned(), it.attempt, it.endpoint.clone(), it.options, it.phase() == Phase::ExportUndoing)
-    };
-    loop {
-        let (namespace, migration) = ctx.wait_for(|view| current(view?)).await;
-        let begun = Some(essence(&namespace.id, &migration));
-        let is_superseded = |view: Option<&MetaView>| {
-            (view.and_then(current).map(|(namespace, it)| essence(&namespace.id, &it)) != begun).then_some(())
+pub fn run(ctx: Context) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let essence = |id: &str, it: &Migration| {
+            (id.to_owned(), it.attempt, it.endpoint.clone(), it.options, it.phase() == Phase::ExportUndoing)
         };
-        tokio::select! {
-            biased;
-            () = ctx.wait_for(is_superseded) => {}
-            () = ctx.export(&namespace, &migration).then(|()| sleep(RETRY_PAUSE)) => {}
+        loop {
+            let (namespace, migration) = ctx.wait_for(|view| current(view?)).await;
+            let begun = Some(essence(&namespace.id, &migration));
+            let is_superseded = |view: Option<&MetaView>| {
+                (view.and_then(current).map(|(namespace, it)| essence(&namespace.id, &it)) != begun).then_some(())
+            };
+            tokio::select! {
+                biased;
+                () = ctx.wait_for(is_superseded) => {}
+                () = ctx.export(&namespace, &migration).then(|()| sleep(RETRY_PAUSE)) => {}
+            }
         }
-    }
+    })
 }
 
 /// Returns the export to work on. Those that delay applications come first.

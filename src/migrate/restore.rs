@@ -18,21 +18,19 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use bristlecone_base::tls::client::ApiChannel;
-use bristlecone_proto::EntityKind;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{
     RecreateNamespaceRequest, RecreateNamespaceResponse, RestoreEntityRequest, RestoreEntityResponse,
 };
 use bristlecone_proto::entity::{Import, ImportRun, RunState, import};
+use bristlecone_proto::grpc::{AdminServiceClient, WorkflowServiceClient};
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
+use bristlecone_proto::{EntityKind, Message};
 use bristlecone_storage::runtime::Entropy;
 use futures::{StreamExt, TryStreamExt, stream};
-use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
 

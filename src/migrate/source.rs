@@ -26,6 +26,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use bristlecone_machine::time::nanos;
+use bristlecone_proto::Message;
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::record::{self, SourceFinding};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
@@ -35,7 +36,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
-use prost::Message;
 use prost_types::Timestamp;
 use tonic::{Code, Status};
 

@@ -11,10 +11,10 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::record::TemporalEndpoint;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 

@@ -1,4 +1,4 @@
-//! Build script: records the commit that `bristlecone version` prints.
+//! Build script: records the commit and the kind of build, which `bristlecone version` prints.
 //!
 //! The commit comes from `BRISTLECONE_COMMIT` if that is set (for builds from a source archive), and otherwise from
 //! git. Without either, it is `unknown`.
@@ -15,6 +15,12 @@ fn main() {
     println!("cargo::rerun-if-env-changed=BRISTLECONE_COMMIT");
     let commit = env::var("BRISTLECONE_COMMIT").ok().filter(|commit| !commit.is_empty()).or_else(checkout_commit);
     println!("cargo::rustc-env=BRISTLECONE_BUILD_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
+    println!("cargo::rustc-env=BRISTLECONE_BUILD_KIND={}", if is_release() { "release" } else { "quick" });
+}
+
+/// `PROFILE` is also `release` for profiles that inherit from it.
+fn is_release() -> bool {
+    env::var("PROFILE").is_ok_and(|profile| profile == "release")
 }
 
 /// Returns the abbreviated hash of `HEAD`, or `None` if the workspace is not the root of a git checkout.
@@ -23,8 +29,7 @@ fn checkout_commit() -> Option<String> {
     if !Path::new("../../.git").exists() {
         return None;
     }
-    // `PROFILE` is also `release` for profiles that inherit from it.
-    if env::var("PROFILE").is_ok_and(|profile| profile == "release") {
+    if is_release() {
         rerun_when_head_moves();
     }
     git(&["rev-parse", "--short=12", "HEAD"])

@@ -28,13 +28,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, Repair, RestoredData};
+use bristlecone_proto::{FeatureLevels, Message};
 use bristlecone_storage::log::{Log, is_log_file, mark_path};
 use bristlecone_storage::planted;
 use bristlecone_storage::state::is_store_file;
 use bristlecone_storage::vfs::{FileType, Vfs, create_temporary, read_head};
-use prost::Message;
 use uuid::fmt::Hyphenated;
 
 use super::config::Role;

@@ -49,6 +49,7 @@ use std::time::Duration;
 
 use bristlecone_raft::Groups;
 use bristlecone_storage::vfs::RealVfs;
+use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
 pub use config::{NodeConfig, RequestedNamespace, Role, TestService};
@@ -75,6 +76,8 @@ use self::ports::Ports;
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The commit that this binary was built from, or `unknown`. Set by `src/node/build.rs`.
 pub const COMMIT: &str = env!("BRISTLECONE_BUILD_COMMIT");
+/// `release` if this binary was built with cargo's release profile, and otherwise `quick`.
+pub const BUILD: &str = env!("BRISTLECONE_BUILD_KIND");
 
 /// A running node.
 #[derive(Debug)]
@@ -138,9 +141,11 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
 /// # Errors
 /// Fails with a message for the operator if the data directory is corrupt, a copy, from another cluster, or from a
 /// removed node; if a port is in use; or if joining is rejected for good. Fails with [`Restart`] during a repair.
-pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
-    let ports = Ports::open(&config, env.api_port, Arc::default(), &env.tasks).await?;
-    start_on(ports, config, env).await
+pub fn start(config: NodeConfig, env: Env) -> BoxFuture<'static, anyhow::Result<Node>> {
+    Box::pin(async move {
+        let ports = Ports::open(&config, env.api_port, Arc::default(), &env.tasks).await?;
+        start_on(ports, config, env).await
+    })
 }
 
 async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Node> {

@@ -170,13 +170,17 @@ impl Listeners {
     }
 
     /// Serves the ports of a running node, until `stopped` completes and all their connections are closed.
-    pub async fn serve(self, service: ApiService, stopped: impl Future<Output = ()>) {
+    pub async fn serve(self, service: ApiService, stopped: impl Future<Output = ()> + Send) {
         let Self { api, http, console } = self;
         let pools = Pools::within_budget(&service.frontend().memory().plan, api.tls.is_some());
         let stopped = stopped.shared();
-        let http = http.map(|http| HttpService::listen(&service, http, pools.clone(), stopped.clone()));
-        let console = console.map(|console| console.serve(&service, pools.clone(), stopped.clone()));
-        tokio::join!(service.listen(api, pools, stopped), OptionFuture::from(http), OptionFuture::from(console));
+        let http = http.map(|http| HttpService::listen(&service, http, pools.clone(), stopped.clone().boxed()));
+        let console = console.map(|console| console.serve(&service, pools.clone(), stopped.clone().boxed()));
+        tokio::join!(
+            service.listen(api, pools, stopped.boxed()),
+            OptionFuture::from(http),
+            OptionFuture::from(console)
+        );
     }
 
     async fn bind(
@@ -257,9 +261,10 @@ async fn serve_unjoined(
     }
     let options = Options::while_starting();
     let http = http.map(|http| {
-        bristlecone_api::http::serve_unjoined(http, node.clone(), options.clone(), &tasks, started.clone())
+        bristlecone_api::http::serve_unjoined(http, node.clone(), options.clone(), &tasks, started.clone().boxed())
     });
-    let console = console.map(|console| console.serve_unjoined(node.clone(), options.clone(), &tasks, started.clone()));
-    let api = unjoined::serve(api, node, options, &tasks, started);
+    let console =
+        console.map(|console| console.serve_unjoined(node.clone(), options.clone(), &tasks, started.clone().boxed()));
+    let api = unjoined::serve(api, node, options, &tasks, started.boxed());
     tokio::join!(api, OptionFuture::from(http), OptionFuture::from(console));
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -113,45 +114,47 @@ impl Store {
     ///
     /// # Errors
     /// `Invalid` if `body` exceeds [`OBJECT_BYTES_MAX`]. After `Unavailable`, the object may still appear.
-    pub async fn put(&self, key: &str, body: Bytes) -> Result<(), Error> {
-        self.put_path(&self.path(key)?, body).await
+    pub fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move { self.put_path(&self.path(key)?, body).await })
     }
 
     /// Reads an object.
     ///
     /// # Errors
     /// `NotFound` if it does not exist, and `Invalid` if it exceeds [`OBJECT_BYTES_MAX`].
-    pub async fn get(&self, key: &str) -> Result<Bytes, Error> {
-        self.get_at_most(key, OBJECT_BYTES_MAX).await
+    pub fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(async move { self.get_at_most(key, OBJECT_BYTES_MAX).await })
     }
 
     /// Reads an object of at most `bytes_max` bytes.
     ///
     /// # Errors
     /// `NotFound` if it does not exist, and `Invalid` if it is larger. No memory is allocated for it then.
-    pub async fn get_at_most(&self, key: &str, bytes_max: u64) -> Result<Bytes, Error> {
-        self.get_path(&self.path(key)?, None, bytes_max.min(OBJECT_BYTES_MAX)).await
+    pub fn get_at_most<'a>(&'a self, key: &'a str, bytes_max: u64) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(async move { self.get_path(&self.path(key)?, None, bytes_max.min(OBJECT_BYTES_MAX)).await })
     }
 
     /// Reads the part of an object that is in `range`. The result is shorter, or empty, if the object ends earlier.
     ///
     /// # Errors
     /// `NotFound` if the object does not exist. An empty range is not sent to the store, and always succeeds.
-    pub async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, Error> {
-        let path = self.path(key)?;
-        if range.is_empty() {
-            return Ok(Bytes::new());
-        }
-        let bytes_max = (range.end - range.start).min(OBJECT_BYTES_MAX);
-        self.get_path(&path, Some(range), bytes_max).await
+    pub fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(async move {
+            let path = self.path(key)?;
+            if range.is_empty() {
+                return Ok(Bytes::new());
+            }
+            let bytes_max = (range.end - range.start).min(OBJECT_BYTES_MAX);
+            self.get_path(&path, Some(range), bytes_max).await
+        })
     }
 
     /// Deletes an object. Succeeds if it does not exist.
     ///
     /// # Errors
     /// After `Unavailable`, the object may still disappear.
-    pub async fn delete(&self, key: &str) -> Result<(), Error> {
-        self.delete_path(&self.path(key)?).await
+    pub fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move { self.delete_path(&self.path(key)?).await })
     }
 
     /// Lists the objects in `dir` and all directories below it, sorted by the bytes of their keys. `after` is a key
@@ -160,25 +163,32 @@ impl Store {
     ///
     /// # Errors
     /// The store cannot be listed. A directory that does not exist is empty.
-    pub async fn list(&self, dir: &str, after: Option<&str>, limit: usize) -> Result<Vec<Object>, Error> {
-        let (base, prefix) = (self.base(), self.prefix(dir)?);
-        let mut after = after.map(|after| format!("{base}{after}"));
-        let mut objects = Vec::new();
-        while objects.len() < limit {
-            let wanted = (limit - objects.len()).min(PAGE_OBJECTS_MAX);
-            let page = self.list_page(&prefix, after.as_deref(), wanted).await?;
-            let is_last = page.len() < wanted;
-            after = page.last().map(|object| object.key.clone());
-            objects.extend(page.into_iter().filter_map(|object| {
-                let key = object.key.strip_prefix(&base).filter(|key| key::is_valid(key))?.to_string();
-                Some(Object { key, ..object })
-            }));
-            if is_last {
-                break;
+    pub fn list<'a>(
+        &'a self,
+        dir: &'a str,
+        after: Option<&'a str>,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Object>, Error>> {
+        Box::pin(async move {
+            let (base, prefix) = (self.base(), self.prefix(dir)?);
+            let mut after = after.map(|after| format!("{base}{after}"));
+            let mut objects = Vec::new();
+            while objects.len() < limit {
+                let wanted = (limit - objects.len()).min(PAGE_OBJECTS_MAX);
+                let page = self.list_page(&prefix, after.as_deref(), wanted).await?;
+                let is_last = page.len() < wanted;
+                after = page.last().map(|object| object.key.clone());
+                objects.extend(page.into_iter().filter_map(|object| {
+                    let key = object.key.strip_prefix(&base).filter(|key| key::is_valid(key))?.to_string();
+                    Some(Object { key, ..object })
+                }));
+                if is_last {
+                    break;
+                }
             }
-        }
-        objects.truncate(limit);
-        Ok(objects)
+            objects.truncate(limit);
+            Ok(objects)
+        })
     }
 
     /// Returns the sorted names, without `dir` or a `/`, of the directories directly in `dir` that hold objects.
@@ -186,20 +196,22 @@ impl Store {
     ///
     /// # Errors
     /// The store cannot be listed, or `dir` has more than 100,000 directories.
-    pub async fn list_dirs(&self, dir: &str) -> Result<Vec<String>, Error> {
-        let prefix = self.prefix(dir)?;
-        let attempt = || async {
-            let names = within(3 * REQUEST_TIMEOUT, self.backend.list_dirs(&prefix)).await?;
-            if names.len() > DIRS_MAX {
-                return Err(Error::Invalid(format!("it has more than {DIRS_MAX} directories; check the URI")));
-            }
+    pub fn list_dirs<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<Vec<String>, Error>> {
+        Box::pin(async move {
+            let prefix = self.prefix(dir)?;
+            let attempt = || async {
+                let names = within(3 * REQUEST_TIMEOUT, self.backend.list_dirs(&prefix)).await?;
+                if names.len() > DIRS_MAX {
+                    return Err(Error::Invalid(format!("it has more than {DIRS_MAX} directories; check the URI")));
+                }
+                Ok(names)
+            };
+            let mut names = self.call(Operation::List, &prefix, attempt).await?;
+            names.retain(|name| key::is_valid(name));
+            names.sort_unstable();
+            names.dedup();
             Ok(names)
-        };
-        let mut names = self.call(Operation::List, &prefix, attempt).await?;
-        names.retain(|name| key::is_valid(name));
-        names.sort_unstable();
-        names.dedup();
-        Ok(names)
+        })
     }
 
     /// Checks the URI, the credentials and their permissions, by listing, writing and reading a small object that
@@ -207,26 +219,28 @@ impl Store {
     ///
     /// # Errors
     /// The first step that failed. Never `NotFound`.
-    pub async fn probe(&self) -> Result<(), Error> {
-        let prefix = self.prefix("")?;
-        let path = format!("{prefix}{}probe-{:016x}", key::RESERVED, self.backend.unique_number());
-        let content = Bytes::from_static(b"Written by Bristlecone to check its access. Safe to delete.\n");
-        let lost =
-            || Error::Invalid(format!("{} does not return what was written to it; check the endpoint", self.uri));
-        let steps = async {
-            // Listing comes first, because it has the clearest errors for a missing bucket or a wrong region.
-            self.list_page(&format!("{path}/"), None, 1).await?;
-            self.put_path(&path, content.clone()).await?;
-            let read = match self.get_path(&path, None, 1 << 10).await {
-                Ok(found) if found == content => Ok(()),
-                Ok(_) | Err(Error::NotFound(_)) => Err(lost()),
-                Err(error) => Err(error),
+    pub fn probe(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let prefix = self.prefix("")?;
+            let path = format!("{prefix}{}probe-{:016x}", key::RESERVED, self.backend.unique_number());
+            let content = Bytes::from_static(b"Written by Bristlecone to check its access. Safe to delete.\n");
+            let lost =
+                || Error::Invalid(format!("{} does not return what was written to it; check the endpoint", self.uri));
+            let steps = async {
+                // Listing comes first, because it has the clearest errors for a missing bucket or a wrong region.
+                self.list_page(&format!("{path}/"), None, 1).await?;
+                self.put_path(&path, content.clone()).await?;
+                let read = match self.get_path(&path, None, 1 << 10).await {
+                    Ok(found) if found == content => Ok(()),
+                    Ok(_) | Err(Error::NotFound(_)) => Err(lost()),
+                    Err(error) => Err(error),
+                };
+                drop(self.delete_path(&path).await);
+                read
             };
-            drop(self.delete_path(&path).await);
-            read
-        };
-        let outcome = timeout(PROBE_TIMEOUT, steps).await;
-        outcome.unwrap_or_else(|_| Err(timed_out(PROBE_TIMEOUT).context(&format!("cannot reach {}", self.uri))))
+            let outcome = timeout(PROBE_TIMEOUT, steps).await;
+            outcome.unwrap_or_else(|_| Err(timed_out(PROBE_TIMEOUT).context(&format!("cannot reach {}", self.uri))))
+        })
     }
 
     /// Creates a store whose objects are below `root` in `backend`.

@@ -16,13 +16,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::node::{Hello, Refusal};
 use bristlecone_proto::record::NodeRuns;
+use bristlecone_proto::{FeatureLevels, Message};
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
-use prost::Message;
 use tokio::time::timeout;
 
 use super::error::PeerError;

@@ -26,13 +26,13 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::node::{Hello, Refusal, RunReport};
 use bristlecone_proto::record::{NodeRun, NodeRuns};
 use bristlecone_storage::log::Log;
 use bristlecone_storage::planted;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::{Notify, OnceCell, oneshot};
 use tokio::time::Instant;
 

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use bristlecone_base::memory::Budget;
 use bristlecone_base::traces::{self, Span, attribute};
+use bristlecone_proto::Message;
 use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{Notice, PeerTlsStatus, Request, Response, StopPhase, request, response};
 use bristlecone_raft::{RoundTrip, Wait};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use parking_lot::RwLock;
-use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 

@@ -9,10 +9,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bristlecone_base::memory::{Budget, Charge, Priority, Tenant};
+use bristlecone_proto::Message;
 use bristlecone_proto::node::{Notice, Request, Response, notice};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

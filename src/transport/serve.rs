@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use bristlecone_base::listen::{FileBudget, Pool, State, Usage};
 use bristlecone_base::memory::{self, CallMemory, LARGE_BYTES, Priority};
+use bristlecone_proto::Message;
 use bristlecone_proto::node::{Notice, Refusal, Request, Response, notice, request};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::error::{Fault, PeerError};

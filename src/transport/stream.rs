@@ -11,10 +11,10 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::time::Duration;
 
+use bristlecone_proto::Message;
 use bristlecone_storage::runtime::first_tick_after;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use metrics::{Counter, counter};
-use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 
@@ -250,7 +250,9 @@ impl FrameWriter {
     fn encode(&mut self, kind: Kind, call: u64, message: &impl Message, bytes: usize) {
         self.buffer.reserve(HEADER_BYTES + bytes);
         frame::append(&mut self.buffer, kind, call, |buffer| {
-            message.encode(buffer).expect("the buffer grows as needed");
+            let start = buffer.len();
+            buffer.resize(start + bytes, 0);
+            message.encode_into(buffer.split_at_mut(start).1);
         });
     }
 }

@@ -1,16 +1,21 @@
 //! Deliberate bugs that the simulation plants to prove that its invariants detect them.
 //!
 //! # Contract
-//! Only a build with `debug_assertions` contains the faulty branches. No cargo feature turns that on, so a release
-//! cannot get them by being built together with the simulation. Each bug imitates a realistic mistake at its place.
+//! Only a build in which this crate has `debug_assertions` contains the faulty branches. No cargo feature turns
+//! that on, so a release cannot get them by being built together with the simulation. Each bug imitates a realistic
+//! mistake at its place.
 
 use std::sync::OnceLock;
+
+/// Whether this crate has debug assertions. The quick build turns them on for it, but not for the largest crates, which
+/// therefore use this constant for their own checks.
+pub const IS_TEST_BUILD: bool = cfg!(debug_assertions);
 
 /// Returns whether the named [`Bug`] is planted. In a release build this is the constant `false`.
 #[macro_export]
 macro_rules! planted {
     ($bug:ident) => {
-        cfg!(debug_assertions) && $crate::planted::current() == Some($crate::planted::Bug::$bug)
+        $crate::planted::IS_TEST_BUILD && $crate::planted::current() == Some($crate::planted::Bug::$bug)
     };
 }
 
@@ -21,7 +26,7 @@ static PLANTED: OnceLock<Bug> = OnceLock::new();
 /// # Panics
 /// If this build has no faulty branches, or a bug is planted already.
 pub fn plant(bug: Bug) {
-    assert!(cfg!(debug_assertions) && PLANTED.set(bug).is_ok(), "a debug build can plant one bug, and others none");
+    assert!(IS_TEST_BUILD && PLANTED.set(bug).is_ok(), "a debug build can plant one bug, and others none");
 }
 
 /// Returns the planted bug.

@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{RemoveNodeRequest, TransferLeaderRequest};
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_storage::state::keys::slot_of;
 use tokio::sync::mpsc;

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeSet;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes as CommandAttributes;
 use bristlecone_proto::temporal::api::command::v1::{
     Command, CompleteWorkflowExecutionCommandAttributes, ContinueAsNewWorkflowExecutionCommandAttributes,
@@ -28,7 +29,6 @@ use bristlecone_proto::temporal::api::enums::v1::CommandType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
-use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::rng::Rng;

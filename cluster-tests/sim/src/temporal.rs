@@ -19,14 +19,13 @@ use bristlecone_proto::temporal::api::common::v1::DataBlob;
 use bristlecone_proto::temporal::api::enums::v1::EncodingType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeWorkflowExecutionRequest, GetSystemInfoResponse};
-use bristlecone_proto::{EntityKind, record};
+use bristlecone_proto::{EntityKind, Message, impl_message, record};
 use bristlecone_storage::state::{Direction, Limit, Read, keys};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::sleep;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -51,14 +50,14 @@ pub struct SimTemporal {
 }
 
 /// The response to a poll, or a report on a task.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 struct WithToken {
     #[prost(bytes = "bytes", tag = "1")]
     task_token: Bytes,
 }
 
 /// Temporal's token for a task.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 struct TaskToken {
     #[prost(string, tag = "1")]
     namespace_id: String,
@@ -75,6 +74,8 @@ struct TaskToken {
     #[prost(int64, tag = "10")]
     started_event_id: i64,
 }
+
+impl_message!(WithToken, TaskToken);
 
 impl Dialer for SimTemporal {
     fn dial(&self, _: &TemporalEndpoint) -> Result<Arc<dyn Temporal>, Status> {

@@ -20,7 +20,7 @@ use bristlecone_proto::temporal::api::update::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, UpdateWorkflowExecutionRequest,
 };
-use prost::{Message, Name};
+use bristlecone_proto::{Message, Name};
 use tokio::time::sleep;
 use tonic::{Code, Request, Status};
 
@@ -156,7 +156,7 @@ pub fn respond(messages: &[ProtocolMessage], rng: &mut Rng) -> UpdateResponses {
     responses
 }
 
-fn protocol_message<M: Message + Name>(update: &str, what: &str, body: &M) -> ProtocolMessage {
+fn protocol_message<M: Name>(update: &str, what: &str, body: &M) -> ProtocolMessage {
     let body =
         prost_types::Any { type_url: format!("type.googleapis.com/{}", M::full_name()), value: body.encode_to_vec() };
     ProtocolMessage {

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
+use bristlecone_proto::grpc::WorkflowServiceClient;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -1,13 +1,12 @@
 //! Checks that the simulation's invariants hold, and that they detect the planted bugs.
 //!
 //! `BRISTLECONE_SIM_SEEDS` sets the number of seeds to run, starting at 1. `BRISTLECONE_SIM_BUG_SEEDS` sets how many to
-//! try for each planted bug that no scenario detects. `BRISTLECONE_SIM_BIN` names another build of the program.
+//! try for each planted bug that no scenario detects.
 //!
 //! There is no list of regression seeds, because any change to the server changes what a seed does. A bug found by a
 //! seed is preserved as a deterministic test or as a planted bug.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use bristlecone_sim::campaign::{self, Campaign};
@@ -17,13 +16,11 @@ use bristlecone_sim::scenarios;
 use bristlecone_storage::planted::Bug;
 use bristlecone_tier::tier;
 
-fn program() -> PathBuf {
-    std::env::var_os("BRISTLECONE_SIM_BIN").map_or_else(|| env!("CARGO_BIN_EXE_sim").into(), PathBuf::from)
-}
+const PROGRAM: &str = env!("CARGO_BIN_EXE_sim");
 
 fn campaign(first: u64, seeds: u64) -> Campaign {
     let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-    Campaign { program: program(), first, seeds, jobs, twice_every: 10, plant: None, quiet: false }
+    Campaign { program: PROGRAM.into(), first, seeds, jobs, twice_every: 10, plant: None, quiet: false }
 }
 
 fn seeds(variable: &str, usual: u64) -> u64 {
@@ -55,7 +52,7 @@ fn same_seed_produces_same_trace() {
 }
 
 fn run_scenario(name: &str, flags: &[&str]) -> Output {
-    let output = Command::new(program()).args(["scenario", "--name", name]).args(flags).output();
+    let output = Command::new(PROGRAM).args(["scenario", "--name", name]).args(flags).output();
     output.expect("the program runs")
 }
 
@@ -80,7 +77,7 @@ fn scenarios_detect_their_planted_bugs() {
 
 #[tier(long, background, slow, no_rotation)]
 fn fifty_nodes_settle() {
-    let status = Command::new(program()).args(["scenario", "--name", "fifty-nodes"]).status();
+    let status = Command::new(PROGRAM).args(["scenario", "--name", "fifty-nodes"]).status();
     assert!(status.expect("the program runs").success());
 }
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use bristlecone_cluster_tests::raw::Raw;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_proto::grpc::RawCodec;
+use bristlecone_proto::{Message, Name};
 use bytes::Bytes;
-use prost::{Message, Name};
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
@@ -65,7 +65,7 @@ impl Client {
     }
 
     /// Calls the RPC whose request type is `Q`. Returns DATA_LOSS if the response cannot be decoded.
-    pub async fn call<Q: Message + Name, A: Message + Default>(&self, node: usize, request: &Q) -> Result<A, Status> {
+    pub async fn call<Q: Name, A: Message + Default>(&self, node: usize, request: &Q) -> Result<A, Status> {
         let service = if Q::PACKAGE.contains("operator") { "OperatorService" } else { "WorkflowService" };
         let path = format!("/{}.{service}/{}", Q::PACKAGE, Q::NAME.trim_end_matches("Request"));
         let transient = [Code::Unavailable, Code::ResourceExhausted];
@@ -91,7 +91,7 @@ impl Client {
             if let Some(token) = &self.token {
                 request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().expect("a header"));
             }
-            match grpc.unary(request, path.parse().expect("a valid path"), Raw).await {
+            match grpc.unary(request, path.parse().expect("a valid path"), RawCodec).await {
                 Err(status) if transient.contains(&status.code()) && attempt < ATTEMPTS => {
                     sleep_for(RETRY_PAUSE * attempt).await;
                     attempt += 1;

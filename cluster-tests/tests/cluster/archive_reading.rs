@@ -11,6 +11,7 @@ use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, mode, scrape, until};
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, HistoryEventFilterType};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::namespace::v1::NamespaceConfig;
@@ -22,7 +23,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_tier::tier;
 use bytes::Bytes;
-use prost::Message;
 use tonic::{Code, Status};
 
 use super::isolation::register;

@@ -10,15 +10,14 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::entity::HistoryPageToken;
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, StartWorkflowExecutionRequest,
 };
+use bristlecone_proto::{Message, record};
 use bristlecone_storage::state::keys::{Key, slot_of};
 use bristlecone_tier::tier;
 use bytes::Bytes;
 use hmac::{Hmac, KeyInit, Mac};
-use prost::Message;
 use sha2::Sha256;
 
 use super::isolation::{edit_rows, register};

@@ -13,8 +13,8 @@ use std::time::Duration;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{WhoAmIRequest, WhoAmIResponse};
+use bristlecone_proto::grpc::AdminServiceClient;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 

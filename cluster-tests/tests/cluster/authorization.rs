@@ -14,18 +14,18 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::jwt::TokenIssuer;
-use bristlecone_cluster_tests::raw::Raw;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
 use bristlecone_proto::google::rpc;
+use bristlecone_proto::grpc::RawCodec;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeNamespaceRequest, DescribeNamespaceResponse, RegisterNamespaceRequest, StartWorkflowExecutionRequest,
 };
+use bristlecone_proto::{Message, Name};
 use bytes::Bytes;
-use prost::{Message, Name};
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
@@ -116,21 +116,21 @@ impl Client {
         Self { channel, token: None }
     }
 
-    async fn call<Q: Message + Name, A: Message + Default>(&self, request: &Q) -> Result<A, Status> {
+    async fn call<Q: Name, A: Message + Default>(&self, request: &Q) -> Result<A, Status> {
         self.send(request).await.map(|response| A::decode(response).expect("the RPC's response"))
     }
 
-    async fn send<Q: Message + Name>(&self, request: &Q) -> Result<Bytes, Status> {
+    async fn send<Q: Name>(&self, request: &Q) -> Result<Bytes, Status> {
         self.send_encoded(&path::<Q>(), request.encode_to_vec().into()).await
     }
 
     /// Asserts that the request is denied, and returns the reason.
-    async fn denied<Q: Message + Name>(&self, request: &Q) -> String {
+    async fn denied<Q: Name>(&self, request: &Q) -> String {
         let outcome = self.send(request).await;
         denial(&outcome).unwrap_or_else(|| panic!("{} was not denied: {outcome:?}", Q::NAME))
     }
 
-    async fn code<Q: Message + Name>(&self, request: &Q) -> Code {
+    async fn code<Q: Name>(&self, request: &Q) -> Code {
         self.send(request).await.map_or_else(|status| status.code(), |_| Code::Ok)
     }
 
@@ -150,7 +150,7 @@ impl Client {
         Ok(self
             .grpc()
             .await?
-            .server_streaming(request, path, Raw)
+            .server_streaming(request, path, RawCodec)
             .await?
             .into_inner()
             .message()

@@ -15,7 +15,7 @@ use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
 use bristlecone_proto::admin::TransferLeaderRequest;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_tier::tier;
 use serde_json::Value;
 

@@ -6,6 +6,8 @@ use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, execution, payloads};
 use bristlecone_cluster_tests::cluster::connect;
 use bristlecone_cluster_tests::wait::until;
+use bristlecone_proto::Message;
+use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::command::v1::{
     self as command, Command, command::Attributes as CommandAttributes,
 };
@@ -16,13 +18,11 @@ use bristlecone_proto::temporal::api::enums::v1::{
 use bristlecone_proto::temporal::api::failure::v1::{Failure, failure::FailureInfo};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent, history_event::Attributes};
 use bristlecone_proto::temporal::api::operatorservice::v1::AddSearchAttributesRequest;
-use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleAction, SchedulePatch, schedule_action};
 use bristlecone_proto::temporal::api::workflow::v1::{NewWorkflowExecutionInfo, WorkflowExecutionInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1 as rpc;
 use bristlecone_tier::tier;
-use prost::Message;
 use rustix::process::Signal;
 use tonic::Code;
 

@@ -49,7 +49,7 @@ pub(super) async fn write(cluster: &Cluster) -> Vec<(String, Vec<u8>)> {
 
 async fn history(api: &Api, id: &str) -> Vec<u8> {
     let events = api.history(id, "").await.expect("it exists");
-    events.iter().flat_map(prost::Message::encode_to_vec).collect()
+    events.iter().flat_map(bristlecone_proto::Message::encode_to_vec).collect()
 }
 
 /// Asserts that node 3 fails to start and names `file` in its error.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, execution, payloads};
 use bristlecone_cluster_tests::cluster::META_GROUP;
+use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::command::v1::{
     Command, ScheduleActivityTaskCommandAttributes, SignalExternalWorkflowExecutionCommandAttributes, command,
 };
@@ -15,7 +16,6 @@ use bristlecone_proto::temporal::api::enums::v1::{
     CommandType, EventType, HistoryEventFilterType, IndexedValueType, UpdateWorkflowExecutionLifecycleStage,
 };
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
-use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesRequest, DeleteNamespaceRequest};
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;

@@ -10,6 +10,7 @@ use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, archival, scrape, until};
+use bristlecone_proto::Name;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes as CommandAttributes;
 use bristlecone_proto::temporal::api::command::v1::{
     Command, ContinueAsNewWorkflowExecutionCommandAttributes, RecordMarkerCommandAttributes,
@@ -23,7 +24,6 @@ use bristlecone_proto::temporal::api::update::v1 as update;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_tier::tier;
 use bytes::Bytes;
-use prost::Name;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -328,7 +328,7 @@ async fn send_update(api: &Api, id: &str) -> UpdateWorkflowExecutionResponse {
 
 /// Accepts and completes the update that a task carries.
 async fn answer_update(api: &Api, task: PollWorkflowTaskQueueResponse, id: &str) {
-    fn message<M: prost::Message + Name>(id: &str, body: &M) -> Message {
+    fn message<M: Name>(id: &str, body: &M) -> Message {
         let type_url = format!("type.googleapis.com/{}", M::full_name());
         let body = Some(prost_types::Any { type_url, value: body.encode_to_vec() });
         Message { id: format!("{id}/{}", M::NAME), protocol_instance_id: id.into(), body, ..Default::default() }

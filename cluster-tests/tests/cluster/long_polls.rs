@@ -7,8 +7,8 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::program::Program;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, mode, until};
+use bristlecone_proto::grpc::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, PollActivityTaskQueueRequest, QueryWorkflowRequest,
 };

@@ -9,8 +9,8 @@ use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, 
 use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::admin::LeaveNodeRequest;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::leave_node_request::Step;
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json, status_with_leaders, wait_cli_success};

@@ -10,7 +10,6 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::entity::{ChildClosed, Input, Send, input};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::command::v1::{
     Command, SignalExternalWorkflowExecutionCommandAttributes, command,
 };
@@ -27,9 +26,9 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_proto::temporal::api::{protocol, update};
+use bristlecone_proto::{Message, record};
 use bristlecone_storage::state::keys::{EntityRow, Key, RunRow, slot_of};
 use bristlecone_tier::tier;
-use prost::Message;
 use prost_types::{Any, Timestamp};
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64_with_seed;

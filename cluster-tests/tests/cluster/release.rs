@@ -4,11 +4,10 @@ use std::path::Path;
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_proto::record;
+use bristlecone_proto::{Message, record};
 use bristlecone_storage::state::keys::{EntityRow, Id, Key, slot_of};
 use bristlecone_storage::state::{BatchBuilder, Read, RocksOptions, RocksStore, StateStore};
 use bristlecone_tier::tier;
-use prost::Message;
 use tonic::Code;
 
 use super::{assert_error, assert_success};

@@ -9,13 +9,13 @@ use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port};
-use bristlecone_cluster_tests::raw::Raw;
 use bristlecone_cluster_tests::scrape::get;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, Node, until, within};
+use bristlecone_proto::Message;
+use bristlecone_proto::grpc::{RawCodec, WorkflowServiceClient};
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy};
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeNamespaceRequest, GetWorkflowExecutionHistoryRequest, PollActivityTaskQueueRequest,
     PollWorkflowExecutionUpdateRequest, StartActivityExecutionRequest, UpdateWorkflowExecutionRequest,
@@ -26,7 +26,6 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
-use prost::Message;
 use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, oneshot};
@@ -247,7 +246,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
 
     let path = PathAndQuery::from_static("/grpc.health.v1.Health/Watch");
-    let watch = raw(&channel).await.server_streaming(Request::new(Bytes::new()), path, Raw).await;
+    let watch = raw(&channel).await.server_streaming(Request::new(Bytes::new()), path, RawCodec).await;
     let mut watch = watch.expect("a stream").into_inner();
     assert_eq!(watch.message().await.expect("a status").as_deref(), Some(SERVING));
 
@@ -257,7 +256,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     let slow = tokio::spawn(async move {
         let path = PathAndQuery::from_static("/temporal.api.workflowservice.v1.WorkflowService/DescribeNamespace");
         let message = stream::once(async { message.await.unwrap_or_default() });
-        grpc.client_streaming(Request::new(message), path, Raw).await
+        grpc.client_streaming(Request::new(message), path, RawCodec).await
     });
 
     let client = WorkflowServiceClient::new(channel);

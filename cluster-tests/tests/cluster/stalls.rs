@@ -13,6 +13,7 @@ use bristlecone_cluster_tests::cluster::shard_of;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::{Cluster, until, wait, within};
+use bristlecone_proto::grpc::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::command::v1::{Command, StartTimerCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::enums::v1::{CommandType, EventType, ScheduleOverlapPolicy};
@@ -22,7 +23,6 @@ use bristlecone_proto::temporal::api::schedule::v1::{
     StructuredCalendarSpec, schedule_action,
 };
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CreateScheduleRequest, PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, QueryWorkflowRequest,
     RespondWorkflowTaskCompletedRequest, SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,

@@ -9,7 +9,7 @@ use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, ObjectStore};
 use bristlecone_proto::admin::BackupStatusRequest;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_tier::tier;
 use tokio::time::Instant;
 

@@ -10,7 +10,7 @@ use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
 use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_proto::admin::SetConcurrencyLimitRequest;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_proto::temporal::api::common::v1::ActivityType;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

@@ -29,7 +29,7 @@ const TOP: [&str; 16] = [
 ];
 
 /// The directories of the crates. Each may depend only on those before it.
-const CRATES: [&str; 23] = [
+const CRATES: [&str; 24] = [
     "cluster-tests/tidy",
     "cluster-tests/tier",
     "proto/api",
@@ -54,11 +54,12 @@ const CRATES: [&str; 23] = [
     "src/cli",
     "",
     "cluster-tests/sim",
+    "cluster-tests/suites",
 ];
 
 /// The modules of the two largest crates. Each may use only those before it.
 const LAYERS: [(&str, &[&str]); 2] = [
-    ("src/engine/", &["nexus", "metadata", "loader", "visibility", "matching", "shard", "routing"]),
+    ("src/engine/", &["put_row", "nexus", "metadata", "loader", "visibility", "matching", "shard", "routing"]),
     ("src/api/", &["auth", "connection", "frontend", "grpc", "http", "console"]),
 ];
 

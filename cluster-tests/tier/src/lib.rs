@@ -1,5 +1,7 @@
 //! The [`macro@tier`] attribute, which declares when a test runs, how it is scheduled and what it needs.
 
+use std::collections::BTreeSet;
+
 use proc_macro::TokenStream;
 use quote::{format_ident, quote};
 use syn::punctuated::Punctuated;
@@ -8,24 +10,8 @@ use syn::{Error, Ident, ItemFn, Meta, Token, parse_macro_input};
 const TIERS: [&str; 3] = ["quick", "ci", "long"];
 const CLASSES: [&str; 4] = ["idle", "alone", "background", "shared"];
 const FLAGS: [&str; 3] = ["in_memory", "slow", "no_rotation"];
-const NEEDS: [&str; 16] = [
-    "azurite",
-    "cgroups",
-    "file_permissions",
-    "go_sdk",
-    "haproxy",
-    "ipv6",
-    "openssl",
-    "previous_version",
-    "python3",
-    "python_sdk",
-    "root",
-    "seaweedfs",
-    "strace",
-    "tc",
-    "temporal_cli",
-    "tun",
-];
+/// Has a function `need_WORD` for each word that `needs(…)` may list.
+const NEEDS: [&str; 2] = [include_str!("../../../scripts/needs.sh"), include_str!("../../../scripts/lib.sh")];
 
 /// Declares a test, in place of `#[test]` or `#[tokio::test]`. A test without this attribute is in the quick tier.
 ///
@@ -41,8 +27,8 @@ const NEEDS: [&str; 16] = [
 /// # Tier
 /// The first word.
 /// - `quick`: run by `scripts/test`.
-/// - `ci`: run by `.ci/run`.
-/// - `long`: run by `scripts/test --full`. CI runs a rotating share of these tests, in their short form.
+/// - `ci`: run by `scripts/test --ci`.
+/// - `long`: run by `scripts/test --long`. CI runs a rotating share of these tests, in their short form.
 ///
 /// # Class
 /// At most one. Without a class, a test takes about one core.
@@ -63,20 +49,7 @@ const NEEDS: [&str; 16] = [
 /// # Needs
 /// `needs(…)` lists what a test uses beyond the server and the tools that build it. The runner leaves out a test whose
 /// needs the machine does not meet, and reports it as skipped. The harness fails a test that uses an undeclared one.
-/// - `azurite`: `azurite-blob` on the path.
-/// - `cgroups`: permission to create cgroups v1 with the `cpu`, `blkio` and `memory` controllers.
-/// - `file_permissions`: an ordinary user, or a `setpriv` that can make root obey file permissions.
-/// - `go_sdk`: the programs of `cluster-tests/sdk/go`, in the directory `BRISTLECONE_GO_PROGRAMS`.
-/// - `haproxy`, `openssl`, `python3`: that program on the path.
-/// - `ipv6`: the loopback address `::1`.
-/// - `previous_version`: the previous version's server in `BRISTLECONE_PREVIOUS_BIN`.
-/// - `python_sdk`: an interpreter with Temporal's SDK in `BRISTLECONE_PYTHON`.
-/// - `root`: network and mount namespaces, bridges and loop devices, with `ip`, `nsenter` and `mkfs.ext4`.
-/// - `seaweedfs`: `weed` on the path, as the server for S3 and Google Cloud Storage.
-/// - `strace`: that program, and permission to trace.
-/// - `tc`: that program, and the kernel's token bucket filter.
-/// - `temporal_cli`: `temporal` on the path.
-/// - `tun`: TUN devices.
+/// Each word is a function `need_WORD` in `scripts/needs.sh`, which installs or probes it.
 #[proc_macro_attribute]
 pub fn tier(arguments: TokenStream, item: TokenStream) -> TokenStream {
     let words = parse_macro_input!(arguments with Punctuated::<Meta, Token![,]>::parse_terminated);
@@ -100,11 +73,14 @@ impl Declaration {
         let mut rest = words.iter();
         let tier = rest.next().ok_or_else(|| invalid("expected a tier"))?;
         let tier = one_of(tier.require_path_only()?.require_ident()?, &TIERS)?;
-        let (mut options, mut needs) = (Vec::new(), Vec::new());
+        let (mut options, mut needs) = (Vec::new(), BTreeSet::new());
         for word in rest {
             if word.path().is_ident("needs") {
                 for need in word.require_list()?.parse_args_with(Punctuated::<Ident, Token![,]>::parse_terminated)? {
-                    needs.push(one_of(&need, &NEEDS)?);
+                    if !NEEDS.iter().any(|script| script.contains(&format!("\nneed_{need}() "))) {
+                        return Err(Error::new(need.span(), format!("scripts/needs.sh has no function need_{need}")));
+                    }
+                    needs.insert(need.to_string());
                 }
             } else {
                 let known = [&CLASSES[..], &FLAGS, &["current_thread"]].concat();
@@ -124,7 +100,7 @@ impl Declaration {
 
         let mut segments = vec![format!("tier_{tier}")];
         segments.extend(CLASSES.into_iter().chain(FLAGS).filter(|word| options.contains(word)).map(String::from));
-        segments.extend(NEEDS.into_iter().filter(|need| needs.contains(need)).map(|need| format!("needs_{need}")));
+        segments.extend(needs.iter().map(|need| format!("needs_{need}")));
         Ok(Self { segments, is_current_thread })
     }
 

@@ -1,4 +1,4 @@
-//! Messages, client stubs and descriptors of Temporal's public API, generated at build time.
+//! Messages and descriptors of Temporal's public API, generated at build time.
 //!
 //! This is the largest generated crate. It is separate from `bristlecone-proto`, which re-exports it, so that a
 //! change to one of our own messages does not recompile it.

@@ -1,7 +1,7 @@
 //! The connections of the API port and the HTTP port.
 //!
 //! # Contract
-//! `serve()` accepts connections, and passes their requests to a service with a `Client` as an extension. Both
+//! `serve()` accepts connections, and passes their requests to a handler with a `Client` as an extension. Both
 //! ports share one set of [`Pools`], one table of `Uploads` and the same time limits, so neither is a way around the
 //! limits of the other.
 
@@ -16,6 +16,6 @@ mod upload;
 
 pub(crate) use client::{Client, Running, Sender, Unsent};
 pub use serve::Pools;
-pub use serve::{Options, STREAMS_MAX, serve};
+pub use serve::{Handler, Options, STREAMS_MAX, serve};
 pub(crate) use uncharged::Paid;
 pub(crate) use upload::{STREAM_BYTES, UploadError, Uploads};

@@ -21,7 +21,7 @@ use bristlecone_base::memory::Plan;
 use bristlecone_base::tls::{self, Accepted, Listener, Port, ServerTls, VerifiedClient};
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
-use futures::future::{Either, OptionFuture};
+use futures::future::{BoxFuture, Either, OptionFuture};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -78,24 +78,11 @@ pub struct Options {
     pub dynamic: Arc<DynamicConfig>,
 }
 
-/// A service that is always ready, and can be served on a port.
-pub trait Service:
-    tower::Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send + 'static>
-    + Clone
-    + Send
-    + Sync
-    + 'static
-{
-}
+/// Responds to the requests of a port. It is a trait object, so that hyper's servers are compiled once for all ports.
+pub type Handler = Arc<dyn Fn(http::Request<Body>) -> BoxFuture<'static, Responded> + Send + Sync>;
 
-impl<S> Service for S where
-    S: tower::Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send + 'static>
-        + Clone
-        + Send
-        + Sync
-        + 'static
-{
-}
+/// A response, in the form that hyper expects.
+type Responded = Result<http::Response<Body>, Infallible>;
 
 impl Pools {
     /// Creates pools with as many connections as the memory budget and the file descriptor budget allow.
@@ -135,56 +122,58 @@ impl Options {
 
 /// Serves a port until `shutdown` completes, then closes it and sends GOAWAY. Returns when all connections are closed,
 /// which takes at most `frontend.shutdownDrainDuration` (default 10 s). The caller must end long polls first.
-pub async fn serve<S: Service>(
+pub fn serve<'a>(
     listener: Listener,
-    service: S,
+    handler: Handler,
     options: Options,
-    tasks: &Tasks,
-    shutdown: impl Future<Output = ()>,
-) {
-    let Listener { socket: listener, tls } = listener;
-    // Each connection holds a receiver.
-    let stopping = watch::Sender::new(None);
-    let admit = async |stream: TcpStream| {
-        if let Some((slot, is_reserved)) = options.pools.admit(options.port).await {
-            let connection = Connection {
-                service: service.clone(),
-                options: options.clone(),
-                tls: tls.clone(),
-                remote: stream.peer_addr().ok().map(RemoteAddress),
-                is_reserved,
-                stopping: stopping.subscribe(),
-            };
-            tasks.spawn_request(connection.run(stream, slot));
-        }
-    };
-    let accept_all = async {
-        loop {
-            match listener.accept().await {
-                Ok((stream, _)) => admit(stream).await,
-                Err(error) => options.pools.regular.accept_failed(&error).await,
+    tasks: &'a Tasks,
+    shutdown: BoxFuture<'a, ()>,
+) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        let Listener { socket: listener, tls } = listener;
+        // Each connection holds a receiver.
+        let stopping = watch::Sender::new(None);
+        let admit = async |stream: TcpStream| {
+            if let Some((slot, is_reserved)) = options.pools.admit(options.port).await {
+                let connection = Connection {
+                    handler: Arc::clone(&handler),
+                    options: options.clone(),
+                    tls: tls.clone(),
+                    remote: stream.peer_addr().ok().map(RemoteAddress),
+                    is_reserved,
+                    stopping: stopping.subscribe(),
+                };
+                tasks.spawn_request(connection.run(stream, slot));
             }
+        };
+        let accept_all = async {
+            loop {
+                match listener.accept().await {
+                    Ok((stream, _)) => admit(stream).await,
+                    Err(error) => options.pools.regular.accept_failed(&error).await,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = shutdown => {}
+            () = accept_all => {}
         }
-    };
-    tokio::select! {
-        biased;
-        () = shutdown => {}
-        () = accept_all => {}
-    }
-    // Accept the connections that are still in the kernel's accept queue. Closing the port would reset them, and their
-    // clients may already have sent calls.
-    for _ in 0..LAST_ACCEPTS_MAX {
-        let Some(Ok((stream, _))) = listener.accept().now_or_never() else { break };
-        admit(stream).now_or_never();
-    }
-    drop(listener);
-    stopping.send_replace(Some(Instant::now()));
-    stopping.closed().await;
+        // Accept the connections that are still in the kernel's accept queue. Closing the port would reset them, and their
+        // clients may already have sent calls.
+        for _ in 0..LAST_ACCEPTS_MAX {
+            let Some(Ok((stream, _))) = listener.accept().now_or_never() else { break };
+            admit(stream).now_or_never();
+        }
+        drop(listener);
+        stopping.send_replace(Some(Instant::now()));
+        stopping.closed().await;
+    })
 }
 
 /// The state of the task that serves one connection.
-struct Connection<S> {
-    service: S,
+struct Connection {
+    handler: Handler,
     options: Options,
     tls: Option<ServerTls>,
     remote: Option<RemoteAddress>,
@@ -193,7 +182,7 @@ struct Connection<S> {
     stopping: watch::Receiver<Option<Instant>>,
 }
 
-impl<S: Service> Connection<S> {
+impl Connection {
     async fn run(mut self, stream: TcpStream, slot: Slot) {
         if slot.run(self.serve(stream, &slot)).await.is_none() {
             metrics::counter!("memory_budget_evictions", "account" => "connections").increment(1);
@@ -236,7 +225,7 @@ impl<S: Service> Connection<S> {
         mut verified: Option<VerifiedClient>,
         slot: &Slot,
     ) -> bool {
-        let (service, caller) = (self.service.clone(), client.clone());
+        let (handler, caller) = (Arc::clone(&self.handler), client.clone());
         let certificate = verified.as_ref().map(|verified| Arc::clone(verified.certificate()));
         let (remote, uncharged) = (self.remote, Uncharged::new(self.options.pools.uncharged.clone()));
         let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
@@ -246,7 +235,7 @@ impl<S: Service> Connection<S> {
             if let Some(certificate) = &certificate {
                 request.extensions_mut().insert(Arc::clone(certificate));
             }
-            call(service.clone(), &caller, uncharged.clone(), request)
+            call(&handler, &caller, uncharged.clone(), request)
         });
         let batch = WriteBatch::new(socket);
         let socket = TokioIo::new(&batch);
@@ -308,16 +297,16 @@ impl<S: Service> Connection<S> {
     }
 }
 
-fn call<S: Service>(
-    mut service: S,
+fn call(
+    handler: &Handler,
     client: &Client,
     uncharged: Uncharged,
     request: http::Request<Incoming>,
-) -> impl Future<Output = Result<http::Response<Body>, Infallible>> + Send + use<S> {
+) -> impl Future<Output = Responded> + Send + use<> {
     let pending = client.begin_request(request.uri().path().starts_with(ADMIN_PATH_PREFIX));
     let mut request = request.map(Body::new);
     request.extensions_mut().insert(client.clone());
-    let response = service.call(request);
+    let response = handler(request);
     async move {
         let Ok(response) = response.await;
         Ok(uncharged.track(&pending.client, response))

@@ -8,19 +8,19 @@ use bristlecone_base::tls::{Listener, Port};
 use bristlecone_machine::reply::{code, plain};
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
 use http_body_util::Full;
 use tonic::body::Body;
-use tower::service_fn;
 
 use super::session::{Sessions, UNAUTHENTICATED};
 use super::site::{Site, Target, method_not_allowed, not_found};
 use super::sso::Sso;
 use super::{ConsoleOptions, Response, markdown};
 use crate::auth::{AuthError, BuiltinClaimMapper, StaleKeyAllowed};
-use crate::connection::{self, Options, Pools};
+use crate::connection::{self, Handler, Options, Pools};
 use crate::frontend::{CONSOLE_CLIENT, Result};
 use crate::grpc::ApiService;
 use crate::grpc::unjoined::Unjoined;
@@ -58,37 +58,34 @@ struct Console {
 impl ConsolePort {
     /// Serves the console with the frontend and the limits of `grpc`, until `shutdown` completes and its connections
     /// are closed.
-    pub async fn serve(self, grpc: &ApiService, pools: Pools, shutdown: impl Future<Output = ()>) {
-        let Self { listener, options, mapper } = self;
-        let (frontend, site) = (grpc.frontend(), Arc::new(Site::new(options)));
-        let console = Arc::new(Console {
-            grpc: grpc.clone(),
-            sessions: Sessions::new(frontend.clone(), Arc::clone(&site), mapper, listener.tls.is_some()),
-            sso: Sso::new(frontend.tokens(), Arc::clone(&site)),
-            site,
-            api: Api::new(frontend.clone()),
-            is_local_only: browsers::is_local_only(&listener, frontend.guard()),
-        });
-        let dynamic = Arc::clone(frontend.dynamic());
-        let options = Options { port: Port::Http, pools, streams_max: STREAMS_MAX, dynamic };
-        let service = service_fn(move |request: http::Request<Body>| Arc::clone(&console).serve(request).boxed());
-        connection::serve(listener, service, options, frontend.tasks(), shutdown).await;
+    pub fn serve<'a>(self, grpc: &'a ApiService, pools: Pools, shutdown: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Self { listener, options, mapper } = self;
+            let (frontend, site) = (grpc.frontend(), Arc::new(Site::new(options)));
+            let console = Arc::new(Console {
+                grpc: grpc.clone(),
+                sessions: Sessions::new(frontend.clone(), Arc::clone(&site), mapper, listener.tls.is_some()),
+                sso: Sso::new(frontend.tokens(), Arc::clone(&site)),
+                site,
+                api: Api::new(frontend.clone()),
+                is_local_only: browsers::is_local_only(&listener, frontend.guard()),
+            });
+            let dynamic = Arc::clone(frontend.dynamic());
+            let options = Options { port: Port::Http, pools, streams_max: STREAMS_MAX, dynamic };
+            let handler: Handler =
+                Arc::new(move |request: http::Request<Body>| Arc::clone(&console).serve(request).boxed());
+            connection::serve(listener, handler, options, frontend.tasks(), shutdown).await;
+        })
     }
 
     /// Shows why the node is not ready, until `shutdown` completes.
-    pub async fn serve_unjoined(
-        self,
-        node: Unjoined,
-        options: Options,
-        tasks: &Tasks,
-        shutdown: impl Future<Output = ()>,
-    ) {
+    pub async fn serve_unjoined(self, node: Unjoined, options: Options, tasks: &Tasks, shutdown: BoxFuture<'_, ()>) {
         let site = Arc::new(Site::new(self.options));
-        let service = service_fn(move |request: http::Request<Body>| {
+        let handler: Handler = Arc::new(move |request: http::Request<Body>| {
             let response = site.protect(site.while_starting(&request.into_parts().0, &node.reason()));
-            ready(Ok::<_, Infallible>(response.map(|body| Body::new(Full::new(body)))))
+            ready(Ok::<_, Infallible>(response.map(|body| Body::new(Full::new(body))))).boxed()
         });
-        connection::serve(self.listener, service, Options { port: Port::Http, ..options }, tasks, shutdown).await;
+        connection::serve(self.listener, handler, Options { port: Port::Http, ..options }, tasks, shutdown).await;
     }
 }
 

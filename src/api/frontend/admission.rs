@@ -17,6 +17,7 @@
 
 use std::any::Any;
 use std::borrow::Cow;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use bristlecone_base::live_charts::CallRecord;
@@ -24,24 +25,27 @@ use bristlecone_base::memory::shape::{Screen, Seen};
 use bristlecone_base::memory::{self, CallMemory, Priority};
 use bristlecone_base::node_health::quorum;
 use bristlecone_base::prometheus;
+use bristlecone_engine::metadata::NamespaceEntry;
 use bristlecone_engine::routing;
 use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::common::v1::Principal;
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
 use bytes::Bytes;
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::authorization::{Target, authorize, principal};
 use super::encoded::{self, EncodedResponse};
 use super::freshness::Freshness;
-use super::observe::{Meter, Outcome};
+use super::observe::{Attribution, Meter, Outcome};
 use super::rates::Quota;
 use super::rpcs::{
-    Action, EncodedHandler, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, UnhandledRequest,
+    Action, EncodedHandler, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, Targeted,
+    UnhandledRequest,
 };
 use super::screen::{Findings, Screened};
 use super::traced::CallTrace;
@@ -265,16 +269,36 @@ impl AdmittedCall {
     /// - `UNAVAILABLE`: the node could not confirm that its metadata is current, or the cluster is held.
     /// - Any rejection from `screen.rs` or from the handler.
     pub async fn handle<Q: RpcRequest>(self, request: Q) -> Result<Q::Response> {
+        assert_eq!(self.rpc.name, Q::RPC, "the request belongs to another endpoint");
+        // This function is compiled for each RPC, so the work is in others that are not generic.
+        let Some((mut checked, call)) = self.check(&request, (Q::PACKAGE, Q::NAME)).await? else {
+            return Ok(Q::Response::default());
+        };
+        let mut response = None;
+        let outcome = {
+            let handler = request.handle(checked.frontend.clone(), call);
+            checked.run(pin!(handler.map_ok(|it| response = Some(it)))).await
+        };
+        if let Err(rejection) = outcome {
+            return Err(checked.confirm(rejection).await);
+        }
+        let response = response.unwrap_or_default();
+        checked.note_response(&response);
+        Ok(response)
+    }
+
+    /// Makes the checks that precede the handler. `message` is the request's package and name. Returns `None` if only
+    /// the checks were asked for.
+    async fn check(self, request: &dyn Targeted, message: (&str, &str)) -> Result<Option<(CheckedCall, Call)>> {
         let Self { rpc, caller, policy, frontend, call, trace, findings, steps, .. } = self;
-        debug_assert_eq!(rpc.name, Q::RPC, "the request belongs to another endpoint");
         if let Some(caller) = caller.as_ref().filter(|_| steps != Steps::Handler) {
             // Boxed, so that it does not enlarge every call while authorization is off.
             let authorized = Box::pin(authorize(&frontend, caller, request.target(frontend.tokens()))).await;
             // A denial is final, so it must not rest on stale claims.
             authorized.map_err(|denial| call.unconfirmed_key.as_deref().cloned().unwrap_or(denial))?;
         }
-        call.attribution.set(|| labels(&frontend, rpc, &request));
-        let action = call.attribution.is_set().then(|| actions::of(rpc.name, &request)).flatten();
+        call.attribution.set(|| labels(&frontend, rpc, request));
+        let action = call.attribution.is_set().then(|| actions::of(rpc.name, request)).flatten();
         let action = action.map(|action_type| (call.attribution.clone(), action_type));
         let name = request.target_namespace();
         if caller.as_deref().is_some_and(Caller::is_guest) {
@@ -289,57 +313,25 @@ impl AdmittedCall {
         if !findings.is_empty() && steps != Steps::Handler {
             let screened =
                 Screened { operation: rpc.name, namespace: name.unwrap_or_default(), client: &call.client_name };
-            Box::pin(frontend.screen(findings, (Q::PACKAGE, Q::NAME), screened)).await?;
+            Box::pin(frontend.screen(findings, message, screened)).await?;
         }
         let is_cli = call.is_cli();
-        let adapt = |rejection| {
-            let rejection = if rpc.requirement.is_read() { quorum::for_read(rejection) } else { rejection };
-            if is_cli { final_if_quorum_lost(&frontend, rejection) } else { rejection }
-        };
+        let adapt = |rejection| adapt(&frontend, rpc, is_cli, rejection);
         if hold::applies(&frontend, rpc) {
             Box::pin(hold::check(&frontend, rpc.while_held, &call, is_cli)).await.map_err(adapt)?;
         }
         if steps == Steps::Checks {
-            return Ok(Q::Response::default());
+            return Ok(None);
         }
         let freshness = Freshness::before(policy.metadata, &frontend, name).await.map_err(adapt)?;
         let waits_in = name
             .filter(|_| policy.long_poll != LongPoll::Never)
             .and_then(|name| frontend.meta().namespace(name).cloned())
             .filter(|namespace| !namespace.is_deleted());
-        let deleted = async {
-            let Some(namespace) = &waits_in else { return std::future::pending().await };
-            let rejection = departure(&frontend, rpc, policy, &namespace.record).await;
-            if policy.long_poll == LongPoll::Task { Ok(Q::Response::default()) } else { Err(rejection) }
-        };
-        let revoked = async {
-            let Some(caller) = caller.as_deref().filter(|_| policy.long_poll != LongPoll::Never) else {
-                return std::future::pending().await;
-            };
-            Box::pin(caller.revoked()).await;
-            // The client's next call is checked in full.
-            match policy.long_poll {
-                LongPoll::Task => Ok(Q::Response::default()),
-                LongPoll::Event | LongPoll::Never => Err(errors::credentials_changed()),
-            }
-        };
         let principal = caller.as_deref().and_then(|caller| principal(&frontend, caller, name));
-        let outcome = tokio::select! {
-            biased;
-            outcome = routing::on_behalf_of(principal, request.handle(frontend.clone(), call)) => outcome,
-            outcome = deleted => outcome,
-            outcome = revoked => outcome,
-        };
-        match outcome {
-            Ok(response) => {
-                trace.note_response(&frontend, &response);
-                if let Some((attribution, action_type)) = action.filter(|_| actions::is_confirmed_by(&response)) {
-                    attribution.count_action(action_type);
-                }
-                Ok(response)
-            }
-            Err(rejection) => Err(adapt(freshness.confirm(&frontend, rejection).await)),
-        }
+        let checked =
+            CheckedCall { rpc, policy, caller, principal, frontend, trace, is_cli, action, freshness, waits_in };
+        Ok(Some((checked, call)))
     }
 
     /// Authorizes a call of an RPC that has no handler, and then rejects it.
@@ -353,6 +345,61 @@ impl AdmittedCall {
             Action::Reject(rejection) => rejection(rpc.name),
             Action::Handle(..) => errors::unimplemented(rpc.name),
         })
+    }
+}
+
+/// A call that has passed the checks which precede its handler.
+struct CheckedCall {
+    rpc: &'static Rpc,
+    policy: &'static Policy,
+    caller: Option<Arc<Caller>>,
+    principal: Option<Box<Principal>>,
+    frontend: Frontend,
+    trace: CallTrace,
+    is_cli: bool,
+    /// The action that the call counts as if it succeeds.
+    action: Option<(Attribution, &'static str)>,
+    freshness: Freshness,
+    /// The namespace of a long poll.
+    waits_in: Option<Arc<NamespaceEntry>>,
+}
+
+impl CheckedCall {
+    /// Runs the handler. A task poll that has to end early succeeds without it, and gets an empty response.
+    async fn run(&mut self, handler: Pin<&mut (dyn Future<Output = Result<()>> + Send)>) -> Result<()> {
+        let principal = self.principal.take();
+        let Self { rpc, policy, caller, frontend, waits_in, .. } = &*self;
+        let deleted = async {
+            let Some(namespace) = waits_in else { return std::future::pending().await };
+            departure(frontend, rpc, policy, &namespace.record).await
+        };
+        let revoked = async {
+            let Some(caller) = caller.as_deref().filter(|_| policy.long_poll != LongPoll::Never) else {
+                return std::future::pending().await;
+            };
+            Box::pin(caller.revoked()).await;
+            // The client's next call is checked in full.
+            errors::credentials_changed()
+        };
+        let interruption = tokio::select! {
+            biased;
+            outcome = routing::on_behalf_of(principal, handler) => return outcome,
+            rejection = deleted => rejection,
+            rejection = revoked => rejection,
+        };
+        if policy.long_poll == LongPoll::Task { Ok(()) } else { Err(interruption) }
+    }
+
+    /// Returns the rejection for the client, once it is known not to rest on stale metadata.
+    async fn confirm(self, rejection: Rejection) -> Rejection {
+        adapt(&self.frontend, self.rpc, self.is_cli, self.freshness.confirm(&self.frontend, rejection).await)
+    }
+
+    fn note_response(self, response: &dyn Any) {
+        self.trace.note_response(&self.frontend, response);
+        if let Some((attribution, action_type)) = self.action.filter(|_| actions::is_confirmed_by(response)) {
+            attribution.count_action(action_type);
+        }
     }
 }
 
@@ -387,11 +434,7 @@ fn operation(rpc: &Rpc) -> Cow<'static, str> {
 }
 
 /// Returns the namespace and the operation that a call counts for.
-fn labels<Q: RpcRequest>(
-    frontend: &Frontend,
-    rpc: &Rpc,
-    request: &Q,
-) -> (Arc<prometheus::Namespace>, Cow<'static, str>) {
+fn labels(frontend: &Frontend, rpc: &Rpc, request: &dyn Targeted) -> (Arc<prometheus::Namespace>, Cow<'static, str>) {
     let namespace = match request.target_namespace() {
         Some("") => request.target(frontend.tokens()).id.map(|id| prometheus::namespace(&id)),
         Some(name) => frontend.meta().namespace(name).map(|entry| Arc::clone(&entry.metrics)),
@@ -402,6 +445,12 @@ fn labels<Q: RpcRequest>(
     let waits = history.is_some_and(|history| history.wait_new_event);
     let operation = if waits { "PollWorkflowExecutionHistory".into() } else { operation(rpc) };
     (namespace.unwrap_or_else(prometheus::unknown_namespace), operation)
+}
+
+/// Adapts a rejection to the RPC and to the client.
+fn adapt(frontend: &Frontend, rpc: &Rpc, is_cli: bool, rejection: Rejection) -> Rejection {
+    let rejection = if rpc.requirement.is_read() { quorum::for_read(rejection) } else { rejection };
+    if is_cli { final_if_quorum_lost(frontend, rejection) } else { rejection }
 }
 
 /// Makes the error for a lost quorum non-retryable. The `temporal` CLI retries `UNAVAILABLE` until its deadline, and

@@ -20,8 +20,8 @@ use bristlecone_proto::node::EventPage;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::errordetails::v1::NotFoundFailure;
 use bristlecone_proto::temporal::api::history::v1::{self as history, history_event::Attributes};
+use bristlecone_proto::{Message, Name};
 use bytes::Bytes;
-use prost::{Message, Name};
 use tokio::time::{Instant, timeout_at};
 
 use super::history::{Direction, HistoryRead, HistoryResponse, HistorySource};

@@ -2,11 +2,11 @@
 
 use bristlecone_base::memory::{self, shape};
 use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::{Message, Name};
 use bristlecone_storage::runtime::compute;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use prost::{Message, Name};
 
 use super::Result;
 
@@ -24,7 +24,7 @@ pub(crate) type EncodedResponse = BoxFuture<'static, Result<Vec<u8>>>;
 pub(crate) fn handle<S, Q, A, W>(request: Bytes, mut screen: S, handler: impl FnOnce(S, Q) -> W) -> EncodedResponse
 where
     S: shape::Screen,
-    Q: Message + Name + Default,
+    Q: Name + Default,
     A: Message + 'static,
     W: Future<Output = Result<A>> + Send + 'static,
 {
@@ -47,11 +47,7 @@ pub(super) fn offload_if_large(
     std::future::poll_fn(move |context| compute(|| work.poll_unpin(context))).boxed()
 }
 
-fn decode<Q: Message + Name + Default>(
-    bytes: Bytes,
-    screen: &mut dyn shape::Screen,
-    handler_bytes: usize,
-) -> Result<Q> {
+fn decode<Q: Name + Default>(bytes: Bytes, screen: &mut dyn shape::Screen, handler_bytes: usize) -> Result<Q> {
     let checked = shape::check_screened(Q::PACKAGE, Q::NAME, bytes, screen)?;
     // Each attempt to reach the shard clones the request. The clone shares the payloads, so they are not counted again.
     let copy_bytes = checked.decoded_bytes.saturating_sub(checked.bytes.len());

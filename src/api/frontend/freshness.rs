@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use bristlecone_base::memory::{self, Priority};
 use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::Name;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::{NamespaceInvalidStateFailure, NamespaceNotFoundFailure};
 use bristlecone_storage::planted;
 use parking_lot::Mutex;
-use prost::{Message, Name};
 use tokio::time::Instant;
 
 use super::rpcs::MetadataAccess;
@@ -137,7 +137,7 @@ async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejecti
 }
 
 /// Decodes a rejection's detail, if it is an `M`.
-pub(super) fn detail<M: Message + Name + Default>(rejection: &Rejection) -> Option<M> {
+pub(super) fn detail<M: Name + Default>(rejection: &Rejection) -> Option<M> {
     let detail = rejection.detail.as_ref().filter(|detail| detail.type_url.ends_with(M::NAME))?;
     M::decode(detail.value.as_slice()).ok()
 }

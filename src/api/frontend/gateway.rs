@@ -25,12 +25,11 @@ use bristlecone_engine::metadata::NamespaceEntry;
 use bristlecone_machine::reply::{code, failed_precondition, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
+use bristlecone_proto::{Message, record};
 use bytes::Bytes;
 use futures::FutureExt;
-use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
 
 pub(super) use self::connections::Connections;

@@ -38,8 +38,8 @@ use bristlecone_proto::temporal::api::common::v1::{DataBlob, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::{EncodingType, HistoryEventFilterType};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
+use bristlecone_proto::{Message, impl_message};
 use bytes::Bytes;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::{Call, Frontend, Result, errors};
@@ -53,7 +53,7 @@ const LONG_HISTORY_EVENTS: i64 = 51_200;
 
 /// Has the wire format of `GetWorkflowExecutionHistoryResponse` and `GetWorkflowExecutionHistoryReverseResponse`, but
 /// holds events that are already encoded.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct HistoryResponse {
     /// An encoded `temporal.api.history.v1.History`. Always set, even if it is empty.
     #[prost(bytes = "bytes", optional, tag = "1")]
@@ -73,6 +73,8 @@ pub struct HistoryResponse {
     #[prost(message, optional, boxed, tag = "5")]
     pub serialization_context: Option<Box<PropagatedSerializationContext>>,
 }
+
+impl_message!(HistoryResponse);
 
 impl HistoryResponse {
     /// Returns a page without events.

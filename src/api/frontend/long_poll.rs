@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use bristlecone_base::memory::{self, Priority};
 use bristlecone_machine::reply::code;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::planted;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::context::WORKER_GRACE;

@@ -18,6 +18,7 @@ use bristlecone_engine::nexus::{
     Completion, CompletionToken, ErrorType, HandlerError, NexusFailure, Outcome, Reply, failure,
 };
 use bristlecone_machine::reply::{code, invalid_argument};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::NamespaceInvalidStateFailure;
@@ -26,7 +27,6 @@ use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Variant as End
 use bristlecone_proto::temporal::api::nexus::v1::request::Variant;
 use bristlecone_proto::temporal::api::nexus::v1::{Endpoint, Request};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
-use prost::Message;
 
 use super::authorization::{Target, authorize};
 use super::freshness::{self, Freshness};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bristlecone_base::config::TaskType;
 use bristlecone_engine::metadata::NamespaceEntry;
 use bristlecone_machine::{Limits, reply, validate, versioning};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionCapabilities;
 use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentOptions, WorkerDeploymentVersion};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::waits::WaitPermit;

@@ -4,12 +4,13 @@ mod disabled;
 mod table;
 mod targets;
 
+use std::any::Any;
+
 use bristlecone_base::memory::Priority;
 use bristlecone_base::token::Tokens;
-use bristlecone_proto::API_DESCRIPTORS;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::{API_DESCRIPTORS, Message, Name};
 use bytes::Bytes;
-use prost::{Message, Name};
 use prost_types::FileDescriptorSet;
 
 use super::admission::AdmittedCall;
@@ -126,18 +127,21 @@ pub(super) enum LongPoll {
     Task,
 }
 
-/// The request message of an RPC that has a handler. Implemented by the RPC table.
-pub trait RpcRequest: Message + Name + Default + 'static {
-    /// The response message.
-    type Response: Message + Default + 'static;
-    /// Name of the RPC.
-    const RPC: &'static str;
-
+/// The part of [`RpcRequest`] that can be a trait object.
+pub trait Targeted: Any + Sync {
     /// Returns the request's namespace field, which may be empty, or `None` if the RPC concerns the whole cluster.
     fn target_namespace(&self) -> Option<&str>;
 
     /// Returns what the call must be authorized for.
     fn target(&self, tokens: &Tokens) -> Target<'_>;
+}
+
+/// The request message of an RPC that has a handler. Implemented by the RPC table.
+pub trait RpcRequest: Targeted + Name + Default {
+    /// The response message.
+    type Response: Message + Default + 'static;
+    /// Name of the RPC.
+    const RPC: &'static str;
 
     /// Runs the handler. Transports call [`AdmittedCall::handle`] instead.
     fn handle(self, frontend: Frontend, call: Call) -> impl Future<Output = Result<Self::Response>> + Send;

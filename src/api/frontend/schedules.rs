@@ -3,12 +3,11 @@
 use bristlecone_base::memory;
 use bristlecone_machine::schedule::{LIST_INFO, NAMESPACE_DIVISION, WORKFLOW_TYPE, complete_ranges};
 use bristlecone_machine::{reply, validate};
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Rejection};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Memo, SearchAttributes};
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleListEntry, ScheduleListInfo, schedule_action};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
+use bristlecone_proto::{EntityKind, record};
 use bristlecone_query as query;
 use bristlecone_query::{Expr, Query};
 
@@ -117,9 +116,9 @@ fn without_internal(mut attributes: SearchAttributes) -> Option<SearchAttributes
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::Message;
     use bristlecone_proto::temporal::api::common::v1::{Payload, WorkflowExecution};
     use bristlecone_proto::temporal::api::schedule::v1::{Range, ScheduleSpec, StructuredCalendarSpec};
-    use prost::Message;
 
     use super::*;
 

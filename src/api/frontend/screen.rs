@@ -190,11 +190,10 @@ fn count(field: &'static str, treatment: &'static str) {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_proto::FEATURE_LEVEL_MAX;
     use bristlecone_proto::temporal::api::common::v1::{FastForwardConfig, TimeSkippingConfig};
     use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
     use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest as Start;
-    use prost::{Message, Name};
+    use bristlecone_proto::{FEATURE_LEVEL_MAX, Message, Name};
 
     use super::*;
 

@@ -25,7 +25,7 @@ use tower::ServiceExt;
 use super::test_service::{TestCall, served_descriptors};
 use super::{access, admin, codec, headers, status, temporal_admin, upload};
 use crate::auth::{Caller, Origin};
-use crate::connection::{self, Client, Options, Paid, Pools, Running, STREAMS_MAX, Sender, Unsent, Uploads};
+use crate::connection::{self, Client, Handler, Options, Paid, Pools, Running, STREAMS_MAX, Sender, Unsent, Uploads};
 use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
 use crate::frontend::observe::Outcome;
 use crate::frontend::rpcs::{self, OPERATOR_SERVICE, WORKFLOW_SERVICE};
@@ -73,13 +73,17 @@ impl ApiService {
     }
 
     /// Serves the API port until `shutdown` completes and its connections are closed.
-    pub async fn listen(&self, listener: Listener, pools: Pools, shutdown: impl Future<Output = ()>) {
-        let dynamic = Arc::clone(self.frontend.dynamic());
-        let options = Options { port: Port::Api, pools, streams_max: STREAMS_MAX, dynamic };
-        tokio::select! {
-            () = connection::serve(listener, self.clone(), options, self.frontend.tasks(), shutdown) => {}
-            () = self.follow_readiness(self.frontend.health().watch_ready()) => {}
-        }
+    pub fn listen<'a>(&'a self, listener: Listener, pools: Pools, shutdown: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let dynamic = Arc::clone(self.frontend.dynamic());
+            let options = Options { port: Port::Api, pools, streams_max: STREAMS_MAX, dynamic };
+            let service = self.clone();
+            let handler: Handler = Arc::new(move |request| service.respond(request));
+            tokio::select! {
+                () = connection::serve(listener, handler, options, self.frontend.tasks(), shutdown) => {}
+                () = self.follow_readiness(self.frontend.health().watch_ready()) => {}
+            }
+        })
     }
 
     /// Sets the status that health checks return.
@@ -99,6 +103,10 @@ impl ApiService {
                 return std::future::pending().await;
             }
         }
+    }
+
+    fn respond(&self, request: http::Request<Body>) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>> {
+        self.clone().serve(request).map(Ok).boxed()
     }
 
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
@@ -215,7 +223,7 @@ impl tower::Service<http::Request<Body>> for ApiService {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        self.clone().serve(request).map(Ok).boxed()
+        self.respond(request)
     }
 }
 

@@ -6,11 +6,11 @@
 //! scope in headers.
 
 use bristlecone_machine::reply::code;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use bytes::Bytes;
-use prost::Message;
 use prost_types::Any;
 use tonic::body::Body;
 use tonic::metadata::{MetadataMap, MetadataValue};

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
+use bristlecone_proto::Message;
 use bristlecone_proto::google::rpc;
+use bristlecone_proto::grpc::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads};
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SignalWorkflowExecutionRequest, SignalWorkflowExecutionResponse,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use prost::Message;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

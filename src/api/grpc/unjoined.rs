@@ -12,21 +12,22 @@ use bristlecone_base::memory::{Budget, Plan};
 use bristlecone_base::node_health::Health;
 use bristlecone_base::tls::Listener;
 use bristlecone_proto::admin::{JoinNodeRequest, JoinNodeResponse};
+use bristlecone_proto::grpc::MessageCodec;
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::{Request, Response, Status};
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
-use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
 use super::service::{GUEST_REQUEST_BYTES_MAX, HEALTH_NAMES};
 use super::{access, admin, upload};
 use crate::auth::Guard;
-use crate::connection::{self, Options, Uploads};
+use crate::connection::{self, Handler, Options, Uploads};
 
 const JOIN_NODE_PATH: &str = "/bristlecone.admin.v1.AdminService/JoinNode";
 const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
@@ -55,13 +56,7 @@ pub struct Unjoined {
 }
 
 /// Serves on `listener` until `shutdown` completes, and then sends GOAWAY, so that clients reconnect.
-pub async fn serve(
-    listener: Listener,
-    node: Unjoined,
-    options: Options,
-    tasks: &Tasks,
-    shutdown: impl Future<Output = ()>,
-) {
+pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: &Tasks, shutdown: BoxFuture<'_, ()>) {
     let reporter = HealthReporter::new();
     for name in HEALTH_NAMES {
         reporter.set_service_status(name, ServingStatus::NotServing).await;
@@ -69,7 +64,7 @@ pub async fn serve(
     let health = HealthServer::new(HealthService::from_health_reporter(reporter));
     // The node's own memory budget does not exist yet.
     let uploads = Arc::new(Uploads::new(Budget::new(Plan::development()).uploads.clone()));
-    let service = service_fn(move |request: http::Request<Body>| {
+    let handler: Handler = Arc::new(move |request: http::Request<Body>| {
         let (node, health, uploads) = (node.clone(), health.clone(), Arc::clone(&uploads));
         let respond = async move {
             match request.uri().path() {
@@ -84,7 +79,7 @@ pub async fn serve(
         };
         respond.map(|response| Ok::<_, Infallible>(response.unwrap_or_else(Status::into_http))).boxed()
     });
-    connection::serve(listener, service, options, tasks, shutdown).await;
+    connection::serve(listener, handler, options, tasks, shutdown).await;
 }
 
 impl Unjoined {
@@ -99,7 +94,7 @@ impl Unjoined {
             let (node, ids) = (self.clone(), vec![("seed", request.get_ref().seed.clone())]);
             async move { node.join_node(admin::begin(request, ids).await?.request) }
         });
-        let mut grpc = tonic::server::Grpc::new(ProstCodec::<JoinNodeResponse, JoinNodeRequest>::default());
+        let mut grpc = tonic::server::Grpc::new(MessageCodec::<JoinNodeResponse, JoinNodeRequest>::default());
         let serve = |request| async move {
             match upload::receive_plain(uploads, request, GUEST_REQUEST_BYTES_MAX).await {
                 Ok(request) => grpc.unary(handler, request).await,
@@ -125,7 +120,7 @@ impl Unjoined {
 #[cfg(test)]
 mod tests {
     use bristlecone_proto::admin::ClusterStatusRequest;
-    use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+    use bristlecone_proto::grpc::AdminServiceClient;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tonic::Code;
@@ -168,7 +163,7 @@ mod tests {
         };
         let tasks = Tasks::threaded();
         tokio::select! {
-            () = serve(listener, node.clone(), Options::while_starting(), &tasks, std::future::pending()) => panic!("the server ended"),
+            () = serve(listener, node.clone(), Options::while_starting(), &tasks, std::future::pending().boxed()) => panic!("the server ended"),
             () = caller => {}
         }
         assert_eq!(*node.seed.borrow(), Seed::Given("[::1]:2".to_string()));

@@ -10,11 +10,11 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::StatusCode;
 use http::request::Parts;
 use http_body_util::Full;
 use tonic::body::Body;
-use tower::service_fn;
 
 use super::api::Api;
 use super::json::Format;
@@ -22,7 +22,7 @@ use super::openapi::Version;
 use super::transfer::Transfer;
 use super::{browsers, nexus, response};
 use crate::auth::{Method, Origin, Requirement};
-use crate::connection::{self, Options, Pools, STREAMS_MAX, Uploads};
+use crate::connection::{self, Handler, Options, Pools, STREAMS_MAX, Uploads};
 use crate::frontend::Frontend;
 use crate::grpc::ApiService;
 use crate::grpc::unjoined::Unjoined;
@@ -42,18 +42,26 @@ pub struct HttpService {
 impl HttpService {
     /// Serves the HTTP port with the frontend and the limits of `grpc`, until `shutdown` completes and its connections
     /// are closed.
-    pub async fn listen(grpc: &ApiService, listener: Listener, pools: Pools, shutdown: impl Future<Output = ()>) {
-        let frontend = grpc.frontend();
-        let shared = Arc::new(Self {
-            frontend: frontend.clone(),
-            uploads: Arc::clone(grpc.uploads()),
-            api: Api::new(frontend.clone()),
-            is_local_only: browsers::is_local_only(&listener, frontend.guard()),
-        });
-        let dynamic = Arc::clone(frontend.dynamic());
-        let options = Options { port: Port::Http, pools, streams_max: STREAMS_MAX, dynamic };
-        let service = service_fn(move |request: http::Request<Body>| Arc::clone(&shared).serve(request).boxed());
-        connection::serve(listener, service, options, frontend.tasks(), shutdown).await;
+    pub fn listen<'a>(
+        grpc: &'a ApiService,
+        listener: Listener,
+        pools: Pools,
+        shutdown: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let frontend = grpc.frontend();
+            let shared = Arc::new(Self {
+                frontend: frontend.clone(),
+                uploads: Arc::clone(grpc.uploads()),
+                api: Api::new(frontend.clone()),
+                is_local_only: browsers::is_local_only(&listener, frontend.guard()),
+            });
+            let dynamic = Arc::clone(frontend.dynamic());
+            let options = Options { port: Port::Http, pools, streams_max: STREAMS_MAX, dynamic };
+            let handler: Handler =
+                Arc::new(move |request: http::Request<Body>| Arc::clone(&shared).serve(request).boxed());
+            connection::serve(listener, handler, options, frontend.tasks(), shutdown).await;
+        })
     }
 
     async fn serve(self: Arc<Self>, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
@@ -84,11 +92,11 @@ pub async fn serve_unjoined(
     node: Unjoined,
     options: Options,
     tasks: &Tasks,
-    shutdown: impl Future<Output = ()>,
+    shutdown: BoxFuture<'_, ()>,
 ) {
-    let service = service_fn(move |_: http::Request<Body>| {
+    let handler: Handler = Arc::new(move |_: http::Request<Body>| {
         let response = response::error(plain(code::UNAVAILABLE, node.reason()), Format::DEFAULT);
-        ready(Ok::<_, Infallible>(response.map(|body| Body::new(Full::new(body)))))
+        ready(Ok::<_, Infallible>(response.map(|body| Body::new(Full::new(body))))).boxed()
     });
-    connection::serve(listener, service, Options { port: Port::Http, ..options }, tasks, shutdown).await;
+    connection::serve(listener, handler, Options { port: Port::Http, ..options }, tasks, shutdown).await;
 }

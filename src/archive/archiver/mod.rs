@@ -27,6 +27,7 @@ use bristlecone_proto::Feature;
 use bristlecone_proto::record::Namespace;
 use bristlecone_storage::state::{Error, StateStore};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -68,20 +69,22 @@ impl Archiver {
     }
 
     /// Archives for each epoch that [`ShardContext::archiver`] announces, until the node stops.
-    pub async fn run(self, mut epochs: mpsc::UnboundedReceiver<Arc<DueRuns>>) {
-        let archiver = Arc::new(self);
-        archiver.ctx.tasks.spawn(Arc::clone(&archiver.locations).probe_default());
-        while let Some(due_runs) = epochs.recv().await {
-            let Some(shard) = archiver.shards.get(due_runs.group_id) else { continue };
-            let owned = Arc::clone(&archiver);
-            archiver.ctx.tasks.spawn(async move {
-                tokio::select! {
-                    biased;
-                    () = due_runs.ended() => {}
-                    () = owned.serve_epoch(&shard, &due_runs) => {}
-                }
-            });
-        }
+    pub fn run(self, mut epochs: mpsc::UnboundedReceiver<Arc<DueRuns>>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let archiver = Arc::new(self);
+            archiver.ctx.tasks.spawn(Arc::clone(&archiver.locations).probe_default());
+            while let Some(due_runs) = epochs.recv().await {
+                let Some(shard) = archiver.shards.get(due_runs.group_id) else { continue };
+                let owned = Arc::clone(&archiver);
+                archiver.ctx.tasks.spawn(async move {
+                    tokio::select! {
+                        biased;
+                        () = due_runs.ended() => {}
+                        () = owned.serve_epoch(&shard, &due_runs) => {}
+                    }
+                });
+            }
+        })
     }
 
     /// Finds the due runs of earlier epochs, and then runs the shard's workers. Never returns.

@@ -8,12 +8,12 @@ use bristlecone_engine::shard::Floors;
 use bristlecone_engine::visibility::audit;
 use bristlecone_machine::ArchiveParts;
 use bristlecone_machine::time::nanos;
+use bristlecone_proto::Message;
 use bristlecone_proto::record::Visibility;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Limit, Read, StateStore};
 use bytes::Bytes;
-use prost::Message;
 
 /// Slots that one call of [`summarize`] covers, so that a large backlog does not hold a thread for long.
 const CHUNK_SLOTS: Slot = 64;

@@ -15,7 +15,7 @@ use bristlecone_objects::{BlobUri, Scheme};
 use bristlecone_proto::backup::{NodeReport, Probe, Target, call};
 use bristlecone_proto::entity::Rejection;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, timeout_at};
 
 use super::BackupAgent;
@@ -46,45 +46,51 @@ impl BackupAgent {
     /// - `FAILED_PRECONDITION`: a member cannot use the destination, the members have different keys, or the feature
     ///   level is too low.
     /// - `UNAVAILABLE`: the metadata has no leader, or the check timed out.
-    pub async fn check_destination(
-        &self,
-        destination: &str,
+    pub fn check_destination<'a>(
+        &'a self,
+        destination: &'a str,
         prunes: bool,
         deadline: Instant,
-    ) -> Result<(Target, Vec<String>)> {
-        self.ctx.meta.catch_up().await?;
-        let view = self.ctx.meta.view();
-        let uri = match (destination, &view.backup.target) {
-            ("", Some(current)) => current.uri.clone(),
-            ("", None) => return Err(reply::invalid_argument("the cluster has no backup destination; pass --to URI")),
-            (given, _) => given.parse::<BlobUri>().map_err(|e| reply::invalid_argument(e.to_string()))?.to_string(),
-        };
-        let clone = view.cluster.restore.iter().filter(|_| view.is_isolated());
-        let ancestors: Vec<_> =
-            clone.flat_map(|it| it.earlier.iter().chain([it])).map(|it| &it.source_cluster_id).collect();
-        for ancestor in ancestors {
-            if !ancestor.is_empty() && !self.open_store(&uri)?.list_dirs(ancestor).await.map_err(unusable)?.is_empty() {
+    ) -> BoxFuture<'a, Result<(Target, Vec<String>)>> {
+        Box::pin(async move {
+            self.ctx.meta.catch_up().await?;
+            let view = self.ctx.meta.view();
+            let uri = match (destination, &view.backup.target) {
+                ("", Some(current)) => current.uri.clone(),
+                ("", None) => {
+                    return Err(reply::invalid_argument("the cluster has no backup destination; pass --to URI"));
+                }
+                (given, _) => given.parse::<BlobUri>().map_err(|e| reply::invalid_argument(e.to_string()))?.to_string(),
+            };
+            let clone = view.cluster.restore.iter().filter(|_| view.is_isolated());
+            let ancestors: Vec<_> =
+                clone.flat_map(|it| it.earlier.iter().chain([it])).map(|it| &it.source_cluster_id).collect();
+            for ancestor in ancestors {
+                if !ancestor.is_empty()
+                    && !self.open_store(&uri)?.list_dirs(ancestor).await.map_err(unusable)?.is_empty()
+                {
+                    return Err(reply::failed_precondition(format!(
+                        "this cluster is a clone, and {uri} has the original's backups; choose another destination"
+                    )));
+                }
+            }
+            let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == uri);
+            let access = match self.probe_members(&uri, deadline).await {
+                Err(_) if is_current => self.ask_members(&uri, "", deadline).await,
+                access => access?,
+            };
+            let mut notes = access.accept(is_current, prunes)?;
+            let reports = access.able;
+            let key_id = reports.values().next().map(current_key).unwrap_or_default().to_string();
+            if reports.values().any(|report| current_key(report) != key_id) {
                 return Err(reply::failed_precondition(format!(
-                    "this cluster is a clone, and {uri} has the original's backups; choose another destination"
+                    "the nodes have different backup keys ({}); start all of them with the same --backup-key-file",
+                    describe_keys(&reports)
                 )));
             }
-        }
-        let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == uri);
-        let access = match self.probe_members(&uri, deadline).await {
-            Err(_) if is_current => self.ask_members(&uri, "", deadline).await,
-            access => access?,
-        };
-        let mut notes = access.accept(is_current, prunes)?;
-        let reports = access.able;
-        let key_id = reports.values().next().map(current_key).unwrap_or_default().to_string();
-        if reports.values().any(|report| current_key(report) != key_id) {
-            return Err(reply::failed_precondition(format!(
-                "the nodes have different backup keys ({}); start all of them with the same --backup-key-file",
-                describe_keys(&reports)
-            )));
-        }
-        notes.extend(key_id.is_empty().then(|| UNENCRYPTED.to_string()));
-        Ok((Target { uri, key_id }, notes))
+            notes.extend(key_id.is_empty().then(|| UNENCRYPTED.to_string()));
+            Ok((Target { uri, key_id }, notes))
+        })
     }
 
     /// Checks that this node can use a destination, and that it is the same one that the caller wrote to.

@@ -27,6 +27,7 @@ use bristlecone_proto::backup::{Call, CoordinatorReport, NodeReport, Reply, Targ
 use bristlecone_proto::node::{request, response};
 use bristlecone_raft::{Group, Groups};
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -117,20 +118,22 @@ impl BackupAgent {
     ///
     /// # Errors
     /// The member's rejection, or `UNAVAILABLE` if it does not respond. The message names the member.
-    pub async fn ask(&self, node: u64, call: call::Kind, deadline: Instant) -> Result<Reply> {
-        let outcome = if node == self.ctx.me {
-            let served = timeout_at(deadline, Box::pin(self.handle(call))).await;
-            served.unwrap_or_else(|_| Err(unavailable("the call timed out")))
-        } else {
-            let request = request::Kind::Backup(Box::new(Call { kind: Some(call) }));
-            match self.ctx.peers.ask(node, request, deadline).await {
-                Ok(Some(response::Kind::Backup(reply))) => Ok(*reply),
-                Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
-                Ok(_) => Err(reply::not_understood("response")),
-                Err(error) => Err(unavailable(&error.to_string())),
-            }
-        };
-        outcome.map_err(|rejection| reply::plain(rejection.code, format!("node {node}: {}", rejection.message)))
+    pub fn ask(&self, node: u64, call: call::Kind, deadline: Instant) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            let outcome = if node == self.ctx.me {
+                let served = timeout_at(deadline, Box::pin(self.handle(call))).await;
+                served.unwrap_or_else(|_| Err(unavailable("the call timed out")))
+            } else {
+                let request = request::Kind::Backup(Box::new(Call { kind: Some(call) }));
+                match self.ctx.peers.ask(node, request, deadline).await {
+                    Ok(Some(response::Kind::Backup(reply))) => Ok(*reply),
+                    Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
+                    Ok(_) => Err(reply::not_understood("response")),
+                    Err(error) => Err(unavailable(&error.to_string())),
+                }
+            };
+            outcome.map_err(|rejection| reply::plain(rejection.code, format!("node {node}: {}", rejection.message)))
+        })
     }
 
     /// Opens this cluster's backups in `target`.
@@ -149,13 +152,15 @@ impl BackupAgent {
     }
 
     /// Serves a call from another node.
-    pub async fn serve(&self, call: Call) -> response::Kind {
-        let Some(kind) = call.kind else { return response::Kind::Failed(reply::not_understood("backup call")) };
-        // Box the future, which would otherwise enlarge that of every peer request.
-        match Box::pin(self.handle(kind)).await {
-            Ok(reply) => response::Kind::Backup(Box::new(reply)),
-            Err(rejection) => response::Kind::Failed(rejection),
-        }
+    pub fn serve(&self, call: Call) -> BoxFuture<'_, response::Kind> {
+        Box::pin(async move {
+            let Some(kind) = call.kind else { return response::Kind::Failed(reply::not_understood("backup call")) };
+            // Box the future, which would otherwise enlarge that of every peer request.
+            match Box::pin(self.handle(kind)).await {
+                Ok(reply) => response::Kind::Backup(Box::new(reply)),
+                Err(rejection) => response::Kind::Failed(rejection),
+            }
+        })
     }
 
     async fn handle(&self, call: call::Kind) -> Result<Reply> {

@@ -33,6 +33,7 @@ use bristlecone_base::node_health::Clocks;
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{Failure, Reply, State, Target, call};
 use bristlecone_storage::runtime::UnixNanos;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -66,8 +67,10 @@ impl BackupJob {
     }
 
     /// Runs until the node stops. The job is idle unless this node leads the meta group and a destination is set.
-    pub async fn run(self) {
-        tokio::join!(Arc::clone(&self.agent).keep_unshipped_entries(), self.coordinate_while_leading());
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(Arc::clone(&self.agent).keep_unshipped_entries(), self.coordinate_while_leading());
+        })
     }
 
     async fn coordinate_while_leading(&self) {

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use bristlecone_machine::time::timestamp;
 use bristlecone_objects::{Keys, frame};
 use bristlecone_objects::{ModelBlobs, Stores};
+use bristlecone_proto::Message;
 use bristlecone_proto::backup::{Base, GroupBase, LogSegment, Point};
 use bristlecone_proto::raft::{self, Cursor, Extent, GroupState, LogId};
 use bristlecone_raft::{Replay, extent_keys};
@@ -24,7 +25,6 @@ use bristlecone_storage::state::{
 };
 use bristlecone_storage::vfs::ModelVfs;
 use bytes::{BufMut, Bytes};
-use prost::Message;
 
 use super::*;
 

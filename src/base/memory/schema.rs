@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
-use bytes::{Buf, Bytes};
-use prost::Message;
+use bristlecone_proto::{API_DESCRIPTORS, Message, OWN_DESCRIPTORS};
+use bytes::Bytes;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
@@ -89,8 +88,9 @@ impl Schema {
     }
 
     fn of_descriptors() -> Self {
-        let encoded = API_DESCRIPTORS.chain(OWN_DESCRIPTORS);
-        let set = FileDescriptorSet::decode(encoded).expect("the descriptors are generated with this program");
+        let encoded = [API_DESCRIPTORS, OWN_DESCRIPTORS].concat();
+        let set =
+            FileDescriptorSet::decode(encoded.as_slice()).expect("the descriptors are generated with this program");
         let mut types = Types::default();
         for file in &set.file {
             types.add(file.package(), &file.message_type);

@@ -21,9 +21,9 @@ use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo, failure::FailureInfo};
 use bristlecone_proto::temporal::api::nexus::v1::Failure as NexusFailure;
+use bristlecone_proto::{Message, Name};
 use bytes::Bytes;
 use prost::encoding::{WireType, decode_key, encode_key, encode_varint};
-use prost::{Message, Name};
 
 use super::next_field;
 use super::schema::{Content, Field, Role, SCHEMA, Shape};

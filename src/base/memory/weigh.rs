@@ -1,7 +1,7 @@
 //! Estimates the heap size of a decoded message. The encoded length is not enough: two bytes can decode to a kilobyte.
 
+use bristlecone_proto::Name;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use prost::{Message, Name};
 
 use super::schema::{Content, SCHEMA, Shape};
 
@@ -9,7 +9,7 @@ use super::schema::{Content, SCHEMA, Shape};
 const DEPTH_MAX: usize = 100;
 
 /// Estimates the bytes that a message takes in memory. This encodes the message, so it takes time linear in its size.
-pub fn weigh<M: Message + Name>(message: &M) -> usize {
+pub fn weigh<M: Name>(message: &M) -> usize {
     weigh_encoded::<M>(&message.encode_to_vec())
 }
 
@@ -55,6 +55,7 @@ pub fn next_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::Message;
     use bristlecone_proto::record::Visibility;
     use bristlecone_proto::temporal::api::common::v1::{Memo, Payload, Payloads};
 

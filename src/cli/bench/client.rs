@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bristlecone_base::tls::client::{ApiChannel, ConnectError, Connector};
-use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
+use bristlecone_proto::grpc::{OperatorServiceClient, WorkflowServiceClient};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 

@@ -20,6 +20,8 @@ use super::{Config, Measured};
 pub struct Report {
     /// Name of the scenario.
     pub scenario: String,
+    /// How the program that generated the load was built: `release` or `quick`.
+    pub build: &'static str,
     /// The API addresses that were used.
     pub targets: Vec<String>,
     /// Number of operations in flight, for a closed loop.
@@ -131,6 +133,7 @@ impl Report {
         let transitions = checked.transitions_each * workflows;
         Self {
             scenario: config.scenario.name(),
+            build: bristlecone_node::BUILD,
             targets: config.targets.clone(),
             concurrency: config.rate.is_none().then_some(config.concurrency),
             rate: config.rate,
@@ -223,7 +226,8 @@ impl Display for Report {
                 times.add_row(cells);
             }
         }
-        write!(f, "{times}")
+        write!(f, "{times}")?;
+        crate::version::quick_build_notice().map_or(Ok(()), |notice| write!(f, "\n\n{notice}"))
     }
 }
 

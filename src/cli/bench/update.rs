@@ -1,12 +1,12 @@
 //! The worker's update handler, which accepts every update and echoes its input.
 
+use bristlecone_proto::Name;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{Command, ProtocolMessageCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::CommandType;
 use bristlecone_proto::temporal::api::protocol::v1::Message;
 use bristlecone_proto::temporal::api::protocol::v1::message::SequencingId;
 use bristlecone_proto::temporal::api::update::v1::{Acceptance, Outcome, Request, Response, outcome};
-use prost::Name;
 use prost_types::Any;
 
 use super::plan::command;
@@ -54,7 +54,7 @@ impl UpdateResponses {
         self.messages.push(Message {
             id,
             protocol_instance_id: to.protocol_instance_id.clone(),
-            body: Some(Any { type_url: M::type_url(), value: body.encode_to_vec() }),
+            body: Some(Any { type_url: format!("/{}", M::full_name()), value: body.encode_to_vec() }),
             sequencing_id: None,
         });
     }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use bristlecone_base::tls::client::ApiChannel;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::Message;
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
 use bristlecone_proto::google::rpc;
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
-use prost::Message;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 

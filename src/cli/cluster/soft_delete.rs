@@ -1,7 +1,7 @@
 //! `bristlecone cluster soft-delete`: stops a namespace, and keeps its data.
 
+use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::SoftDeleteNamespaceRequest;
-use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use serde_json::json;
 
 use super::super::Outcome;

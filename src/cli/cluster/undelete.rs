@@ -1,11 +1,10 @@
 //! `bristlecone cluster undelete`: restores a soft-deleted namespace, or a deleted one during its deletion delay.
 
 use bristlecone_proto::admin::UndeleteNamespaceRequest;
+use bristlecone_proto::grpc::{OperatorServiceClient, WorkflowServiceClient};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::operatorservice::v1::RestoreNamespaceRequest;
-use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use serde_json::json;
 
 use super::super::Outcome;

@@ -6,7 +6,7 @@
 
 use bristlecone_base::proto_json;
 use bristlecone_control::doctor::OMITTED;
-use prost::Name;
+use bristlecone_proto::Name;
 use prost_reflect::{DynamicMessage, MapKey, Value};
 
 /// The fields whose text is a name or an address that the operator chose, or that the server composes of those.

@@ -23,7 +23,7 @@ use bristlecone_proto::node::{Done, HashRows, RepairReplica, RowHash, request, r
 use bristlecone_proto::record::{Divergence, Shard};
 use bristlecone_raft::RowDigest;
 use bristlecone_storage::state::{KeyRange, keys};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use metrics::counter;
 use tokio::time::Instant;
 
@@ -164,24 +164,26 @@ impl Comparison<'_> {
     ///
     /// # Errors
     /// `UNAVAILABLE` if no replica responds, or no reliable result was obtained. The step can be repeated.
-    pub async fn step(&mut self) -> Result<u64> {
-        let (sample, verdict) = self.confirmed_sample().await?;
-        // Continue where the shortest digest ends, so that no replica has rows that are never hashed.
-        let digests = sample.digests.values().map(|(digest, _)| digest);
-        let shortest = digests.min_by_key(|digest| (digest.next.is_empty(), digest.next.clone()));
-        let Digest { next, rows, bytes, .. } = shortest.cloned().unwrap_or_default();
-        let end = if next.is_empty() { self.rest.end.clone() } else { next.clone() };
-        let compared = KeyRange::new(std::mem::replace(&mut self.rest.start, end.clone()), end);
-        self.report.next = next;
-        self.report.rows += rows;
-        self.report.bytes += bytes;
-        counter!("replica_check_bytes_total").increment(bytes);
-        match verdict {
-            Verdict::Equal => {}
-            Verdict::Minority(nodes) => self.request_repairs(&sample, nodes).await,
-            Verdict::Disputed => self.report_dispute(&sample, compared),
-        }
-        Ok(bytes)
+    pub fn step(&mut self) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move {
+            let (sample, verdict) = self.confirmed_sample().await?;
+            // Continue where the shortest digest ends, so that no replica has rows that are never hashed.
+            let digests = sample.digests.values().map(|(digest, _)| digest);
+            let shortest = digests.min_by_key(|digest| (digest.next.is_empty(), digest.next.clone()));
+            let Digest { next, rows, bytes, .. } = shortest.cloned().unwrap_or_default();
+            let end = if next.is_empty() { self.rest.end.clone() } else { next.clone() };
+            let compared = KeyRange::new(std::mem::replace(&mut self.rest.start, end.clone()), end);
+            self.report.next = next;
+            self.report.rows += rows;
+            self.report.bytes += bytes;
+            counter!("replica_check_bytes_total").increment(bytes);
+            match verdict {
+                Verdict::Equal => {}
+                Verdict::Minority(nodes) => self.request_repairs(&sample, nodes).await,
+                Verdict::Disputed => self.report_dispute(&sample, compared),
+            }
+            Ok(bytes)
+        })
     }
 
     async fn confirmed_sample(&mut self) -> Result<(Sample, Verdict)> {

@@ -7,7 +7,7 @@ use bristlecone_engine::metadata::placement::{Observed, ObservedNode, ObservedSh
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_proto::node::{NodeStatus, StatusReply};
 use bristlecone_proto::raft::GroupStatus;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 
 use super::ClusterControl;
 use crate::cluster_status::silence;
@@ -27,13 +27,15 @@ pub struct Reports {
 
 impl ClusterControl {
     /// Asks the members that are not presumed down for their status. Each has `time` to respond.
-    pub async fn reports(&self, time: Duration) -> Reports {
-        let (me, peers) = (self.info.node_id, self.router.peers());
-        let mut members: Vec<u64> = self.router.meta().present_members().map(|member| member.node_id).collect();
-        let expected = members.iter().copied().filter(|node| peers.heard_within(*node, RETURN_GRACE)).collect();
-        members.retain(|node| *node == me || !peers.is_silent(*node));
-        let ask = |node| async move { Some((node, self.status_of(node, time).await?)) };
-        Reports::new(join_all(members.into_iter().map(ask)).await.into_iter().flatten().collect(), expected)
+    pub fn reports(&self, time: Duration) -> BoxFuture<'_, Reports> {
+        Box::pin(async move {
+            let (me, peers) = (self.info.node_id, self.router.peers());
+            let mut members: Vec<u64> = self.router.meta().present_members().map(|member| member.node_id).collect();
+            let expected = members.iter().copied().filter(|node| peers.heard_within(*node, RETURN_GRACE)).collect();
+            members.retain(|node| *node == me || !peers.is_silent(*node));
+            let ask = |node| async move { Some((node, self.status_of(node, time).await?)) };
+            Reports::new(join_all(members.into_iter().map(ask)).await.into_iter().flatten().collect(), expected)
+        })
     }
 }
 

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::{Deliver, PollRegister, QueueKey, Undelivered, deliver};
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 

@@ -17,6 +17,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 
 use super::view::MetaView;
+use crate::put_row::PutRow;
 
 /// Maximum number of stored keys.
 const KEYS_MAX: usize = 2_000;

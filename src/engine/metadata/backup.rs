@@ -8,15 +8,16 @@ use std::collections::BTreeMap;
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
+use bristlecone_proto::Message;
 use bristlecone_proto::backup::{BaseProgress, Change, Chunk, Gap, Progress, SetSchedule, State, Target, change};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Limit, StateStore};
-use prost::Message;
 
 use super::view::MetaView;
+use crate::put_row::PutRow;
 
 const DAY: UnixNanos = 24 * 3_600 * 1_000_000_000;
 

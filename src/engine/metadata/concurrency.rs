@@ -18,6 +18,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
+use crate::put_row::PutRow;
 
 /// Most limited task queues in a cluster, and in one namespace.
 const QUEUES_MAX: usize = 2_000;

@@ -2,16 +2,15 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::{AllocateNode, MetaReply, RenameNamespace, SetMemberState, UpdateQueueConfig, meta_call};
-use bristlecone_proto::record;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::NamespaceAlreadyExistsFailure;
 use bristlecone_proto::temporal::api::taskqueue::v1::{ConfigMetadata, RateLimitConfig, TaskQueueConfig};
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
+use bristlecone_proto::{Feature, record};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
@@ -21,6 +20,7 @@ use super::{
     api_keys, backup, concurrency, deployments, endpoints, feature_level, hold, migration, peer_credentials, rules,
     size,
 };
+use crate::put_row::PutRow;
 
 /// Maximum number of members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;

@@ -17,6 +17,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
+use crate::put_row::PutRow;
 
 /// Maximum number of endpoints in a cluster.
 const ENDPOINTS_MAX: usize = 10_000;

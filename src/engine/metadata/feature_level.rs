@@ -14,6 +14,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 
 use super::view::MetaView;
+use crate::put_row::PutRow;
 
 /// Returns the feature levels in a member's record.
 pub fn reported_by(member: &record::Member) -> FeatureLevels {

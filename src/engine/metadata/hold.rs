@@ -14,6 +14,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 
 use super::MetaView;
+use crate::put_row::PutRow;
 
 /// Why a cluster is held. Each kind rejects everything that the ones before it do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

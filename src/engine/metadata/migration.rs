@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::decide::{known_namespace, put_named, put_namespace, put_next_version};
 use super::{DELETED_INFIX, Meta, MetaView, endpoints};
+use crate::put_row::PutRow;
 
 /// The most findings that a migration stores.
 pub const FINDINGS_MAX: usize = 20;

@@ -20,6 +20,7 @@ use bristlecone_storage::state::keys::{Key, META_SLOT};
 use bristlecone_transport::tls::token::{self, TOKENS_MAX};
 
 use super::view::MetaView;
+use crate::put_row::PutRow;
 
 /// Most expiring tokens. A member also holds its initial token.
 const EXPIRING_TOKENS_MAX: usize = TOKENS_MAX - 1;

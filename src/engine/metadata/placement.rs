@@ -39,6 +39,7 @@ use bristlecone_storage::state::keys::{Key, META_SLOT};
 
 use self::moves::Plan;
 use super::view::MetaView;
+use crate::put_row::PutRow;
 
 pub use forecast::forecast;
 pub use meta_group::{meta_leader, meta_voters};

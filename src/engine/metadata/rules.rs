@@ -11,13 +11,12 @@ use bristlecone_machine::reply;
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{CreateRule, DeleteRule};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::rules::v1::workflow_rule_action::Variant;
 use bristlecone_proto::temporal::api::rules::v1::workflow_rule_spec::Trigger;
+use bristlecone_proto::{Message, record};
 use bristlecone_query::{Expr, Literal, Operator, Query, Test, parse_datetime};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
-use prost::Message;
 
 use super::decide::{known_namespace, put_next_version};
 use super::view::MetaView;
@@ -240,6 +239,7 @@ mod tests {
     use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
     use super::*;
+    use crate::put_row::PutRow;
 
     const SECOND: i64 = 1_000_000_000;
 

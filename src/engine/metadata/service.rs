@@ -14,6 +14,7 @@ use bristlecone_raft::{Decision, Epoch, Group, GroupId, Observer, ProposeError};
 use bristlecone_storage::runtime::Clock;
 use bristlecone_storage::state::{Batch, BatchBuilder, StateStore};
 use bristlecone_transport::{PeerError, Peers};
+use futures::future::BoxFuture;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -189,10 +190,12 @@ impl Meta {
     /// # Errors
     /// Returns the leader's rejection, or `UNAVAILABLE` if the quorum is lost, no leader was found in time, or the
     /// outcome is unknown.
-    pub async fn call(&self, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Rejection> {
-        let reply = self.unless_quorum_lost(self.call_leader(call, deadline)).await??;
-        self.await_propagation(reply.index, deadline).await;
-        Ok(reply)
+    pub fn call(&self, call: meta_call::Kind, deadline: Instant) -> BoxFuture<'_, Result<MetaReply, Rejection>> {
+        Box::pin(async move {
+            let reply = self.unless_quorum_lost(self.call_leader(call, deadline)).await??;
+            self.await_propagation(reply.index, deadline).await;
+            Ok(reply)
+        })
     }
 
     /// Read barrier: waits until [`Meta::view`] shows every change that was acknowledged, on any node, before this
@@ -200,27 +203,29 @@ impl Meta {
     ///
     /// # Errors
     /// `UNAVAILABLE`: the meta group has no reachable leader, or this node's replica is too far behind.
-    pub async fn catch_up(&self) -> Result<(), Rejection> {
-        let deadline = Instant::now() + BARRIER_TIMEOUT;
-        // A barrier that is already in flight may have started before the change that the caller needs to see. So only
-        // a barrier that starts after this point counts.
-        let too_old = self.barriers.started.load(Ordering::Acquire);
-        let barrier = async {
-            let _span = bristlecone_base::traces::child("metadata read barrier");
-            let mut passed = self.barriers.passed.lock().await;
-            while *passed <= too_old {
-                let number = self.barriers.started.fetch_add(1, Ordering::AcqRel) + 1;
-                match self.call_leader(meta_call::Kind::ReadBarrier(Done {}), deadline).await {
-                    Ok(reply) if self.await_index(reply.index, BARRIER_TIMEOUT).await => *passed = number,
-                    _ => tokio::time::sleep(RETRY_PAUSE).await,
+    pub fn catch_up(&self) -> BoxFuture<'_, Result<(), Rejection>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + BARRIER_TIMEOUT;
+            // A barrier that is already in flight may have started before the change that the caller needs to see. So only
+            // a barrier that starts after this point counts.
+            let too_old = self.barriers.started.load(Ordering::Acquire);
+            let barrier = async {
+                let _span = bristlecone_base::traces::child("metadata read barrier");
+                let mut passed = self.barriers.passed.lock().await;
+                while *passed <= too_old {
+                    let number = self.barriers.started.fetch_add(1, Ordering::AcqRel) + 1;
+                    match self.call_leader(meta_call::Kind::ReadBarrier(Done {}), deadline).await {
+                        Ok(reply) if self.await_index(reply.index, BARRIER_TIMEOUT).await => *passed = number,
+                        _ => tokio::time::sleep(RETRY_PAUSE).await,
+                    }
                 }
-            }
-        };
-        // Box the barrier. It rarely runs, but would otherwise enlarge the future of every request.
-        let passed = timeout_at(deadline, Box::pin(self.unless_quorum_lost(barrier))).await.unwrap_or_else(|_| {
-            Err(unavailable("this node cannot confirm that its copy of the cluster's metadata is current; retry"))
-        });
-        passed.inspect_err(|_| metrics::counter!("metadata_barrier_failures").increment(1))
+            };
+            // Box the barrier. It rarely runs, but would otherwise enlarge the future of every request.
+            let passed = timeout_at(deadline, Box::pin(self.unless_quorum_lost(barrier))).await.unwrap_or_else(|_| {
+                Err(unavailable("this node cannot confirm that its copy of the cluster's metadata is current; retry"))
+            });
+            passed.inspect_err(|_| metrics::counter!("metadata_barrier_failures").increment(1))
+        })
     }
 
     /// Runs `work`, but abandons it as soon as the meta group has lost its quorum.

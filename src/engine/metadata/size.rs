@@ -2,11 +2,11 @@
 
 use bristlecone_base::memory::weigh;
 use bristlecone_machine::reply;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::MetaReply;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
-use prost::Message;
 
 use super::view::MetaView;
 

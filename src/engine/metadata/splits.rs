@@ -16,6 +16,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 
 use super::view::MetaView;
+use crate::put_row::PutRow;
 
 /// Maximum number of shards in a cluster. There is no merge, and every list and backup cut involves every shard.
 pub const SHARDS_MAX: usize = 256;

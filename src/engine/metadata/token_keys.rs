@@ -16,6 +16,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 
 use super::view::MetaView;
+use crate::put_row::PutRow;
 
 /// The most old keys. An invalid token is checked against each.
 const OLD_KEYS_MAX: usize = 16;

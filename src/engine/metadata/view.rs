@@ -20,10 +20,9 @@ use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
 use bristlecone_proto::temporal::api::nexus::v1::Endpoint;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueConfig;
-use bristlecone_proto::{backup, record};
+use bristlecone_proto::{Message, backup, record};
 use bristlecone_storage::state::keys::{self, Key, META_SLOT, SLOTS, Slot};
 use bristlecone_storage::state::{Batch, Direction, Op, Read};
-use prost::Message;
 
 use super::concurrency::ConcurrencyLimits;
 use super::deployments::{Deployments, QueueRouting, is_in_ramp};

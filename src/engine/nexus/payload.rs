@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 
 use bristlecone_base::memory::shape::decode_nested;
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bytes::Bytes;
 use http::HeaderMap;
 use mime::Mime;
-use prost::Message;
 
 use super::Malformed;
 use super::header::{self, CONTENT_PREFIX};

@@ -15,7 +15,6 @@ use bristlecone_base::token::Tokens;
 use bristlecone_base::traces::{self, attribute};
 use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::reply;
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{
     ActivityStarted, CompleteWorkflowTask, EntityId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted,
     WorkflowTaskToken,
@@ -24,7 +23,6 @@ use bristlecone_proto::node::{
     DescribeQueue, EventPage, QueryDelivery, QueueDescription, QueueKey, TaskKind, VersionFilter, WorkflowDelivery,
     deliver, request, response,
 };
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -35,10 +33,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedResponse, StartActivityExecutionRequest, StartActivityExecutionResponse,
     StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
+use bristlecone_proto::{EntityKind, Message, record};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_transport::PeerError;
 use bytes::Bytes;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::errors::{corrupt_history, overloaded, peer_failure, unavailable};

@@ -12,6 +12,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::SlotRange;
 use bristlecone_proto::node::{NotLeader, response};
 use bristlecone_proto::raft::Extent;
@@ -20,7 +21,6 @@ use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Error, Read};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use prost::Message;
 
 use super::errors::{no_owner, unavailable};
 use super::{Result, Router};

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bristlecone_base::memory::{self, Budget};
 use bristlecone_machine::reply::code;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
 use bristlecone_proto::node::{AwaitHistory, EventPage, HistoryRead, NotLeader, request, response};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::state::keys::slot_of;
 use bristlecone_transport::PeerError;
-use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
 use super::errors::{corrupt_history, peer_failure, unavailable};

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::import::Kind;
 use bristlecone_proto::entity::{
     AddMark, ClearMark, EntityId, Import, ImportProgress, ImportRun, ImportSchedule, InspectImport, RunState,
@@ -16,7 +17,6 @@ use bristlecone_proto::entity::{
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_storage::planted;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::{Result, Router};

@@ -2,12 +2,12 @@
 
 use std::ops::{ControlFlow, Range};
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::SlotRange;
 use bristlecone_proto::node::{ListMarks, MarkPage, mark_page, request, response};
 use bristlecone_proto::record::Mark;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot, slot_of};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
-use prost::Message;
 use tokio::time::Instant;
 
 use super::errors::unexpected_response;

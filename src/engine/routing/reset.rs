@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use bristlecone_base::memory;
 use bristlecone_machine::reply::{self, code};
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{
     EntityId, HistoryHead, Input, Origin, Reapply, Reply, Reset, Stage, StageProgress, StagedRun, input,
@@ -25,10 +24,10 @@ use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
+use bristlecone_proto::{Feature, Message};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Tasks, compute};
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::reader::{Chunk, ChunkSize, Reader};

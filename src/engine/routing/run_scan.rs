@@ -18,10 +18,9 @@ use bristlecone_proto::node::scanned_runs::{self, Obstacle};
 use bristlecone_proto::node::{ScanRuns, ScannedRuns, request, response};
 use bristlecone_proto::temporal::api::common::v1::callback::Variant;
 use bristlecone_proto::temporal::api::history::v1::History;
-use bristlecone_proto::{EntityKind, record};
+use bristlecone_proto::{EntityKind, Message, record};
 use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPEN, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
-use prost::Message;
 use tokio::time::Instant;
 
 use super::errors::unexpected_response;

@@ -15,13 +15,12 @@ use bristlecone_base::memory::{self, Budget, Charge, Priority, Tenant};
 use bristlecone_base::prometheus::Operation;
 use bristlecone_base::traces::{self, Span, attribute};
 use bristlecone_machine::reply;
-use bristlecone_proto::Feature;
 use bristlecone_proto::node::{ListPage, Scan, VisibilityQuery, list_page, request, response};
+use bristlecone_proto::{Feature, Message};
 use bristlecone_query::{Check, Condition, Filter, STUCK, Value, WAITING_FOR};
 use bristlecone_storage::state::Read;
 use bristlecone_storage::state::keys::{SLOTS, Slot, slot_of};
 use bytes::Bytes;
-use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 

@@ -15,12 +15,11 @@ use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::{Entity, Row, Usage};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Send};
-use bristlecone_proto::record;
+use bristlecone_proto::{Message, record};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{Attribute, EntityRow, Id, IndexValue, Key, RunRow, Slot, UsageRow};
 use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read, keys};
 use bytes::Bytes;
-use prost::Message;
 
 use super::mailbox::Body;
 use super::rows;

@@ -15,12 +15,12 @@ use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::EventPage;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::{DecodeError, Message};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::keys::{Key, Slot};
 use bristlecone_storage::state::{Direction, Error, StateStore};
 use bytes::Bytes;
-use prost::{DecodeError, Message};
 use tokio::time::Instant;
 
 use crate::loader;

@@ -19,13 +19,12 @@ use bristlecone_machine::input::{Lane, Properties};
 use bristlecone_proto::entity::{
     AdmitWorkflow, EntityId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input, reply,
 };
-use bristlecone_proto::node;
 use bristlecone_proto::node::{OfferedTask, QueueKey};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
+use bristlecone_proto::{Message, node};
 use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::Slot;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 

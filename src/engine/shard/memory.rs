@@ -16,7 +16,7 @@ use bristlecone_machine::{Entity, Row, Run, Step};
 use bristlecone_proto::entity::{Input, input};
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::update::v1::Request as UpdateRequest;
-use prost::{Message, Name};
+use bristlecone_proto::{Message, Name};
 use tokio::time::Instant;
 
 use super::cache::{CachedEntity, EntityCache};
@@ -281,7 +281,7 @@ fn weigh_run_payloads(run: &Run) -> usize {
         + weigh_rows(&run.buffered)
 }
 
-fn weigh_rows<K: Ord + Clone, V: Message + Name + Clone>(rows: &Rows<K, V>) -> usize {
+fn weigh_rows<K: Ord + Clone, V: Name + Clone>(rows: &Rows<K, V>) -> usize {
     rows.iter().map(|(_, row)| ROW_BYTES + weigh(row)).sum()
 }
 

@@ -16,13 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bristlecone_machine::Row;
+use bristlecone_proto::Message;
 use bristlecone_proto::node::{CountPermits, PermitReport, QueueKey, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{ConcurrencyLimit, LimitOwner, Permit};
 use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
-use prost::Message;
 
 use super::EntityKey;
 use crate::loader::report_undecodable;

@@ -19,6 +19,7 @@ use super::cache::CachedEntity;
 use super::erase::ErasurePlan;
 use super::limits::BatchLimits;
 use super::{CallError, EntityKey};
+use crate::put_row::PutRow;
 
 /// Reasons are truncated to this length.
 const REASON_BYTES_MAX: usize = 512;

@@ -393,6 +393,7 @@ mod tests {
     use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
     use super::*;
+    use crate::put_row::PutRow;
 
     fn waiting_query(deadline: Instant) -> (WaitingQuery, crate::shard::ReplyReceiver) {
         let (respond, caller) = Responder::for_test();

@@ -394,6 +394,7 @@ mod tests {
     use bristlecone_storage::vfs::ModelVfs;
 
     use super::*;
+    use crate::put_row::PutRow;
 
     const NAMESPACE: &str = "2b1f0d7a-3f0c-4f4e-9c2b-0a4f8d1c5e6f";
 

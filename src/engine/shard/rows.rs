@@ -8,14 +8,13 @@ use bristlecone_machine::entity::calls::CallKey;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
 use bristlecone_proto::entity::EntityId;
-use bristlecone_proto::node;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::{Message, encode_history, node};
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot, Text, UsageRow};
-use prost::Message;
-use prost::encoding::message;
 
 use crate::loader::{WrittenHistory, cold_key};
+use crate::put_row::PutRow;
 use crate::visibility::index;
 
 /// A history up to about this many events is deleted key by key instead of by range. Shorter runs can close at
@@ -260,10 +259,7 @@ fn write_history(
     events: &[HistoryEvent],
     batch: &mut BatchBuilder,
 ) -> WrittenHistory {
-    // Encode the events as a `History` message, without moving them into one.
-    const EVENTS_FIELD: u32 = 1;
-    let mut encoded = Vec::with_capacity(message::encoded_len_repeated(EVENTS_FIELD, events));
-    message::encode_repeated(EVENTS_FIELD, events, &mut encoded);
+    let encoded = encode_history(events);
     batch.put(&Key::history(run_id, first_event_id).encode(slot), &encoded);
     let end_event_id = first_event_id + events.len() as i64;
     WrittenHistory { run_id: run_id.to_string(), first_event_id, end_event_id, bytes: encoded.into() }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bristlecone_base::config::WarnThresholds;
 use bristlecone_machine::{Entity, Row, Run, Step};
-use prost::Message;
+use bristlecone_proto::Message;
 use tokio::time::Instant;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);

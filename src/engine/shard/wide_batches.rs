@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::{Budget, Charge, Tenant, next_field};
+use bristlecone_proto::Message;
 use bristlecone_proto::node::EventPage;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_storage::runtime::Tasks;
@@ -20,7 +21,6 @@ use bristlecone_storage::state::keys::Slot;
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::Mutex as AsyncMutex;
 
 use super::history::EventRange;

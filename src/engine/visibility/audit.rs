@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bristlecone_machine::{run_visibility, schedule_visibility};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_proto::record::Visibility;
@@ -16,7 +17,6 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
 use bytes::Bytes;
-use prost::Message;
 
 use super::index;
 use crate::loader::{self, LoadError};

@@ -24,6 +24,8 @@ use bristlecone_storage::planted;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Attribute, Id, IndexValue, Key, OPEN, Slot, Text};
 
+use crate::put_row::PutRow;
+
 /// Appends the writes that change a run's visibility rows from `before` to `now`. `None` means no record.
 pub fn write(
     slot: Slot,

@@ -6,15 +6,16 @@
 
 use std::ops::ControlFlow;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::record::Visibility;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read};
-use prost::Message;
 
 use super::audit::{self, Counts, Suspect};
 use super::index;
 use crate::loader::LoadError;
+use crate::put_row::PutRow;
 
 /// Maximum number of runs in one reindex request.
 pub const RECORDS_MAX: usize = 64;

@@ -19,6 +19,7 @@ use std::ops::{ControlFlow, Range};
 use std::time::{Duration, Instant};
 
 use bristlecone_base::memory::weigh_encoded;
+use bristlecone_proto::Message;
 use bristlecone_proto::node::{ListPage, VisibilityQuery, list_page};
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
@@ -30,7 +31,6 @@ use bristlecone_query::{
 use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPEN, Part, Slot, Text};
 use bristlecone_storage::state::{Cursor, Direction, Error, KeyRange, Read};
 use bytes::Bytes;
-use prost::Message;
 
 use self::lookup::Lookup;
 use self::waiting::Waiting;

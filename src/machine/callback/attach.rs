@@ -5,10 +5,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Callback, Link, callback};
 use bristlecone_proto::temporal::api::enums::v1::CallbackState;
-use prost::Message;
+use bristlecone_proto::{Message, record};
 use prost_types::Timestamp;
 
 use super::{FIRST_UPDATE_NUMBER, of_close};

@@ -4,7 +4,6 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::{self, CallbackResult};
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{
     EventReference, Reference, RequestIdReference,
@@ -16,7 +15,7 @@ use bristlecone_proto::temporal::api::failure::v1::{CanceledFailureInfo, Failure
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::update::v1::{Outcome, outcome};
-use prost::Message;
+use bristlecone_proto::{EntityKind, Message};
 
 use super::{all, destination, finish, of_close, registered};
 use crate::entity::draft::Draft;

@@ -23,8 +23,7 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{
     DropReceipt, EntityId, Origin, OutboxReply, Rejection, Reply, StartChild, input, reply::Kind as ReplyKind,
 };
-use bristlecone_proto::record;
-use prost::Message;
+use bristlecone_proto::{Message, record};
 
 use crate::entity::draft::Draft;
 use crate::entity::row::Row;

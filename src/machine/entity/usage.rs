@@ -6,9 +6,8 @@
 
 use core::ops::{Add, AddAssign, Sub};
 
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
-use prost::Message;
+use bristlecone_proto::{Message, record};
 
 use crate::Row;
 use crate::entity::{Entity, Schedule};

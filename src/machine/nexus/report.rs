@@ -4,7 +4,6 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
 use bristlecone_proto::entity::{CompleteNexusOperation, NexusCallResult, Rejection};
 use bristlecone_proto::record::{CallState, NexusOperation};
@@ -16,7 +15,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     HistoryEvent, NexusOperationCancelRequestCompletedEventAttributes,
     NexusOperationCancelRequestFailedEventAttributes, NexusOperationStartedEventAttributes,
 };
-use prost::Message;
+use bristlecone_proto::{EntityKind, Message};
 use prost_types::Timestamp;
 
 use super::{call_error, close, time_out};

@@ -26,9 +26,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelWorkflowExecutionRequest, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
     TerminateWorkflowExecutionRequest,
 };
-use bristlecone_proto::{Feature, record};
+use bristlecone_proto::{Feature, Message, record};
 use jiff::Timestamp;
-use prost::Message;
 
 use super::{Missed, advance};
 use crate::entity::draft::Draft;

@@ -4,8 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
-use bristlecone_proto::{Feature, record};
-use prost::Message;
+use bristlecone_proto::{Feature, Message, record};
 
 use super::describe::{FutureTimes, future_times};
 use super::{ActionTime, BUFFER_MAX, action, overlap, seed, spend, start_workflow, time_skipping};

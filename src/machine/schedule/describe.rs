@@ -4,15 +4,14 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{EntityId, ScheduleDescription, reply::Kind};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Payload, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::schedule::v1::{
     Schedule as ApiSchedule, ScheduleInfo, ScheduleListInfo, ScheduleSpec,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeScheduleResponse;
+use bristlecone_proto::{Message, record};
 use bytes::Bytes;
-use prost::Message;
 
 use super::{
     NAMESPACE_DIVISION, READ_PROBES, advance, complete_ranges, conflict_token, not_found, seed, spend, start_workflow,

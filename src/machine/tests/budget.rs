@@ -13,7 +13,6 @@ use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::reply::code;
 use bristlecone_machine::time::{RealTime, duration, timestamp};
 use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Step, StepContext, check, step};
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{CompleteWorkflowTask, EntityId, Poll, Rejection, StartWorkflowTask, Wake, reply};
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
@@ -37,7 +36,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest, UpdateActivityOptionsRequest,
     pause_activity_request, update_activity_options_request,
 };
-use prost::Message;
+use bristlecone_proto::{EntityKind, Message};
 
 const SECOND: i64 = 1_000_000_000;
 const HOUR: i64 = 3_600 * SECOND;

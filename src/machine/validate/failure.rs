@@ -4,12 +4,12 @@ use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
 use alloc::string::String;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{
     ApplicationFailureInfo, Failure, ServerFailureInfo, TimeoutFailureInfo,
 };
-use prost::Message;
 
 use crate::context::Limits;
 

@@ -4,10 +4,10 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
 use bytes::Bytes;
-use prost::Message;
 
 use super::json::{self, Value};
 use crate::context::{Limits, StepContext};

@@ -26,6 +26,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes as A;
@@ -34,7 +35,6 @@ use bristlecone_proto::temporal::api::enums::v1::{CommandType, WorkflowTaskFaile
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as EventAttributes;
 use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
-use prost::Message;
 
 use crate::budget::{COMMANDS_MAX, MESSAGES_MAX};
 use crate::context::Limits;

@@ -6,8 +6,8 @@
 
 use alloc::vec::Vec;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
-use prost::Message;
 
 use crate::context::Limits;
 use crate::entity::Run;

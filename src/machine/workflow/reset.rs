@@ -29,7 +29,6 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, Reset, RunHistory, reply::Kind};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, RetryState, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ResetWorkflowFailureInfo};
@@ -41,7 +40,7 @@ use bristlecone_proto::temporal::api::workflow::v1::post_reset_operation::{Updat
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
-use prost::Message;
+use bristlecone_proto::{Message, record};
 
 use crate::budget::{EVENT_WORK, RESET_OPERATIONS_MAX};
 use crate::entity::Run;

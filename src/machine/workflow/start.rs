@@ -19,7 +19,6 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::TaskKind;
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, EventType, WorkflowIdConflictPolicy};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -27,7 +26,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
-use prost::Message;
+use bristlecone_proto::{Message, record};
 
 use crate::callback::{self, Subject};
 use crate::entity::draft::Draft;

@@ -27,6 +27,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use bristlecone_proto::Name;
 use bristlecone_proto::entity::{Rejection, UpdateStatus, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
@@ -35,7 +36,6 @@ use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
 use bristlecone_proto::temporal::api::protocol::v1::message::SequencingId;
 use bristlecone_proto::temporal::api::update::v1::{Outcome, outcome};
 use bristlecone_proto::temporal::api::workflowservice::v1::PollWorkflowExecutionUpdateRequest;
-use prost::{Message, Name};
 use prost_types::Any;
 
 use crate::entity::Run;
@@ -120,7 +120,7 @@ pub(crate) fn sent(run: &Run, started_event_id: i64) -> Vec<ProtocolMessage> {
     sent.map(|update| request_message(&update.id, &*update.request, started_event_id)).collect()
 }
 
-fn request_message<M: Message + Name>(id: &str, request: &M, started_event_id: i64) -> ProtocolMessage {
+fn request_message<M: Name>(id: &str, request: &M, started_event_id: i64) -> ProtocolMessage {
     let type_url = format!("type.googleapis.com/{}", M::full_name());
     ProtocolMessage {
         id: outgoing_id(id),

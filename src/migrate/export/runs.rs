@@ -20,11 +20,10 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as 
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
-use bristlecone_proto::{EntityKind, record};
+use bristlecone_proto::{EntityKind, Message, record};
 use bristlecone_storage::runtime::compute;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use prost::Message;
 use prost_types::FieldMask;
 use tokio::sync::SemaphorePermit;
 use tonic::Code;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceInfo, UpdateNamespaceInfo};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
-use prost::Message;
 use tonic::{Code, Status};
 
 use super::{Error, Result, settings};
@@ -123,7 +123,7 @@ impl Target {
     /// deleted one, and imports would go there. A task token makes it load a namespace by id, and compare the two.
     pub(super) async fn resolve(&self, id: &str) -> Result<()> {
         // The id is the first field of a token. This one names no task, so the call has no effect.
-        let task_token = id.to_owned().encode_to_vec().into();
+        let task_token = prost::Message::encode_to_vec(&id.to_owned()).into();
         let probe =
             api::RecordActivityTaskHeartbeatRequest { namespace: self.name(), task_token, ..Default::default() };
         match self.workflow::<()>("RecordActivityTaskHeartbeat", &probe).await {

@@ -1,11 +1,11 @@
 //! The messages of `ImportWorkflowExecution` in Temporal's admin service, as far as an export uses them.
 
+use bristlecone_proto::impl_message;
 use bristlecone_proto::temporal::api::common::v1::{DataBlob, WorkflowExecution};
 use bytes::Bytes;
-use prost::Message;
 
 /// Adds events to an import. One with a token and no batches commits it.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct ImportRequest {
     /// The namespace's name.
     #[prost(string, tag = "1")]
@@ -25,15 +25,17 @@ pub struct ImportRequest {
 }
 
 /// The response to an [`ImportRequest`].
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct ImportResponse {
     /// The run's state so far.
     #[prost(bytes = "bytes", tag = "1")]
     pub token: Bytes,
 }
 
+impl_message!(ImportRequest, ImportResponse);
+
 /// The failover versions of a history.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct VersionHistory {
     /// One for each version.
     #[prost(message, repeated, tag = "2")]
@@ -41,7 +43,7 @@ pub struct VersionHistory {
 }
 
 /// The end of a failover version. The version itself is always 0, as in any namespace that is not global.
-#[derive(Clone, Copy, PartialEq, Message)]
+#[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct VersionHistoryItem {
     /// The last event with this version.
     #[prost(int64, tag = "1")]

@@ -10,13 +10,12 @@ use std::time::Duration;
 
 use bristlecone_machine::reply::code;
 use bristlecone_machine::time::nanos;
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{AddMark, EntityId, ImportProgress, Rejection};
 use bristlecone_proto::migration::{Finding, Phase, finding};
 use bristlecone_proto::node::mark_page::Item;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::{EntityKind, Message};
 use futures::stream::{self, StreamExt, TryStreamExt};
-use prost::Message;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep};
 

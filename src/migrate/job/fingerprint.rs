@@ -4,6 +4,7 @@
 //! A forwarded call has one of the fingerprints of each event that it causes, so it is never reported as direct. An
 //! identity alone would not do: all clients and workers of a process share one, and may move at different times.
 
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::common::v1::Payloads;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
@@ -14,7 +15,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionRequest,
 };
 use bytes::Bytes;
-use prost::Message;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A client that writes to a workflow.

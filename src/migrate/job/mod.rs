@@ -29,6 +29,7 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Options, Phase};
 use bristlecone_proto::record::{Namespace, TemporalEndpoint};
 use bristlecone_storage::runtime::Clock;
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -95,25 +96,27 @@ type Result<T> = std::result::Result<T, Error>;
 
 impl Context {
     /// Runs the job until the node stops.
-    pub async fn run(self) {
-        let memory = Semaphore::new(HISTORY_KIB_MAX as usize);
-        let (mut sessions, mut served) = (FuturesUnordered::new(), BTreeSet::new());
-        loop {
-            let find_work = |view: Option<&MetaView>| {
-                let mut unserved = view?.namespaces().filter(|entry| !served.contains(&entry.record.id));
-                unserved.find_map(|entry| assignment(&entry.record).map(|it| (entry.record.clone(), it)))
-            };
-            tokio::select! {
-                biased;
-                Some(id) = sessions.next() => {
-                    served.remove(&id);
-                }
-                (namespace, assignment) = self.wait_for(find_work) => {
-                    served.insert(namespace.id.clone());
-                    sessions.push(self.serve(namespace, assignment, &memory));
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let memory = Semaphore::new(HISTORY_KIB_MAX as usize);
+            let (mut sessions, mut served) = (FuturesUnordered::new(), BTreeSet::new());
+            loop {
+                let find_work = |view: Option<&MetaView>| {
+                    let mut unserved = view?.namespaces().filter(|entry| !served.contains(&entry.record.id));
+                    unserved.find_map(|entry| assignment(&entry.record).map(|it| (entry.record.clone(), it)))
+                };
+                tokio::select! {
+                    biased;
+                    Some(id) = sessions.next() => {
+                        served.remove(&id);
+                    }
+                    (namespace, assignment) = self.wait_for(find_work) => {
+                        served.insert(namespace.id.clone());
+                        sessions.push(self.serve(namespace, assignment, &memory));
+                    }
                 }
             }
-        }
+        })
     }
 
     /// Checks that the job would act on a request.

@@ -9,6 +9,7 @@ use bristlecone_proto::node::migration_change::{Begin, Kind};
 use bristlecone_proto::node::{DeleteNamespace, meta_call};
 use bristlecone_proto::record::{FormerNamespace, Namespace};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Context, summary};
@@ -26,44 +27,52 @@ impl Context {
     /// # Errors
     /// `FAILED_PRECONDITION` if Temporal cannot be read, or a namespace of that name has data here. `UNAVAILABLE` if
     /// the cluster cannot commit.
-    pub async fn start(&self, request: StartMigrationRequest, deadline: Instant) -> Result<Namespace, Rejection> {
-        self.meta.catch_up().await?;
-        self.meta.view().require(Feature::Migration, "a migration")?;
-        self.check_runs()?;
-        let local = self.meta.view().namespace(&request.namespace).map(|entry| entry.record.clone());
-        if let Some(known) = local.as_ref().and_then(|local| local.migration.as_deref())
-            && known.phase().is_suspended()
-            && !(request.after_restore && known.phase() == Phase::Suspended)
-        {
-            return Err(reply::failed_precondition(summary(known)));
-        }
-        let endpoint = request.source.unwrap_or_default();
-        let connection = self.dialer.dial(&endpoint).map_err(|status| reply::invalid_argument(status.message()))?;
-        let unreadable = |problem: String| {
-            let (name, address) = (&request.namespace, &endpoint.address);
-            reply::failed_precondition(format!("cannot copy namespace {name} from Temporal at {address}: {problem}"))
-        };
-        let source =
-            timeout_at(deadline, Source::open(Client::new(connection, &request.namespace), request.public_api))
-                .await
-                .map_err(|_| unreadable("it did not respond in time".into()))?
-                .map_err(|error: source::Error| unreadable(error.to_string()))?;
-        let running = local.as_ref().filter(|local| local.migration_phase().is_importing());
-        let known_rate = running.and_then(|local| Some(local.migration.as_ref()?.options?.rate));
-        let rate = if request.rate == 0 { known_rate.unwrap_or(RATE_DEFAULT) } else { request.rate };
-        let options = Some(Options { rate, uses_public_api: request.public_api, ..Options::default() });
-        let migration = Migration { endpoint: Some(endpoint), options, ..Migration::default() };
-        let namespace = Namespace {
-            migration: Some(Box::new(migration)),
-            created: Some(timestamp(self.clock.wall())),
-            ..source.namespace().clone()
-        };
-        let replaces = match local.filter(|local| local.id != namespace.id) {
-            Some(local) => self.retire(local, deadline).await?,
-            None => String::new(),
-        };
-        let begin = Kind::Begin(Begin { namespace: Some(namespace), replaces });
-        self.meta.change_migration("", 0, begin, deadline).await
+    pub fn start(
+        &self,
+        request: StartMigrationRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Namespace, Rejection>> {
+        Box::pin(async move {
+            self.meta.catch_up().await?;
+            self.meta.view().require(Feature::Migration, "a migration")?;
+            self.check_runs()?;
+            let local = self.meta.view().namespace(&request.namespace).map(|entry| entry.record.clone());
+            if let Some(known) = local.as_ref().and_then(|local| local.migration.as_deref())
+                && known.phase().is_suspended()
+                && !(request.after_restore && known.phase() == Phase::Suspended)
+            {
+                return Err(reply::failed_precondition(summary(known)));
+            }
+            let endpoint = request.source.unwrap_or_default();
+            let connection = self.dialer.dial(&endpoint).map_err(|status| reply::invalid_argument(status.message()))?;
+            let unreadable = |problem: String| {
+                let (name, address) = (&request.namespace, &endpoint.address);
+                reply::failed_precondition(format!(
+                    "cannot copy namespace {name} from Temporal at {address}: {problem}"
+                ))
+            };
+            let source =
+                timeout_at(deadline, Source::open(Client::new(connection, &request.namespace), request.public_api))
+                    .await
+                    .map_err(|_| unreadable("it did not respond in time".into()))?
+                    .map_err(|error: source::Error| unreadable(error.to_string()))?;
+            let running = local.as_ref().filter(|local| local.migration_phase().is_importing());
+            let known_rate = running.and_then(|local| Some(local.migration.as_ref()?.options?.rate));
+            let rate = if request.rate == 0 { known_rate.unwrap_or(RATE_DEFAULT) } else { request.rate };
+            let options = Some(Options { rate, uses_public_api: request.public_api, ..Options::default() });
+            let migration = Migration { endpoint: Some(endpoint), options, ..Migration::default() };
+            let namespace = Namespace {
+                migration: Some(Box::new(migration)),
+                created: Some(timestamp(self.clock.wall())),
+                ..source.namespace().clone()
+            };
+            let replaces = match local.filter(|local| local.id != namespace.id) {
+                Some(local) => self.retire(local, deadline).await?,
+                None => String::new(),
+            };
+            let begin = Kind::Begin(Begin { namespace: Some(namespace), replaces });
+            self.meta.change_migration("", 0, begin, deadline).await
+        })
     }
 
     /// Deletes a namespace if it is empty, and returns its id. A write that races with this keeps the namespace.

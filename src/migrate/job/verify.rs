@@ -1,15 +1,14 @@
 //! Compares the history of every copied run with its original, and has the copy made again where they differ.
 
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportProgress};
 use bristlecone_proto::migration::{Verification, finding};
 use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::{EntityKind, Message};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
-use prost::Message;
 
 use super::copier::subject;
 use super::report::{LIST_MAX, found};

@@ -7,16 +7,15 @@ use bristlecone_engine::loader::{self, LoadError};
 use bristlecone_engine::routing::BATCH_JOB_TYPE;
 use bristlecone_machine::Run;
 use bristlecone_machine::time::timestamp;
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportSchedule, RunState, import};
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeScheduleResponse;
+use bristlecone_proto::{EntityKind, Message};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPEN, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Limit, StateStore};
-use prost::Message;
 
 use super::{CONCURRENT_WORKFLOWS, Restorer, Stop, Upload};
 

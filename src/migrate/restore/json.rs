@@ -4,11 +4,11 @@ use anyhow::{Context, bail, ensure};
 use bristlecone_base::proto_json;
 use bristlecone_engine::routing::into_batches;
 use bristlecone_machine::camel;
+use bristlecone_proto::Name;
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
-use prost::{Message, Name};
 use prost_reflect::{DynamicMessage, Kind};
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ impl JsonRun {
         let mut value: Value = serde_json::from_slice(json).context("it is not JSON")?;
         lengthen_enums(&mut value, &Kind::Message(descriptor.clone()));
         let hint = "it is not a history with encoded payloads, as `temporal workflow show --output json` writes it";
-        let encoded = DynamicMessage::deserialize(descriptor, value).context(hint)?.encode_to_vec();
+        let encoded = prost::Message::encode_to_vec(&DynamicMessage::deserialize(descriptor, value).context(hint)?);
         let (History { mut events }, _) = decode_whole(encoded.into()).map_err(anyhow::Error::msg)?;
         // The web UI may show the newest event first.
         if events.last().is_some_and(|last| last.event_id == 1) {

@@ -1,12 +1,12 @@
 //! Decodes Temporal's events without losing anything, and says whom they involve.
 
 use bristlecone_base::memory::shape::{self, Screen, Seen};
+use bristlecone_proto::Name;
 use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bytes::Bytes;
-use prost::Name;
 use tonic::Code;
 
 use super::{Error, Result, Run, refused};

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use bristlecone_proto::entity::RunState;
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Payload, WorkerVersionStamp, WorkflowExecution, callback};
 use bristlecone_proto::temporal::api::enums::v1::{CallbackState, ParentClosePolicy, WorkflowExecutionStatus};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionResponse;
-use prost::Message;
+use bristlecone_proto::{Message, record};
 use prost_types::Timestamp;
 
 use super::{Error, Relative, Result, Source, events, refused, relatives};

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_proto::impl_message;
 use bristlecone_proto::record::ScheduleBuffered;
 use bristlecone_proto::temporal::api::common::v1::{
     DataBlob, Payload, Payloads, Priority, WorkerVersionStamp, WorkflowExecution,
@@ -15,7 +16,6 @@ use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, ScheduleInfo};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
 use bytes::Bytes;
-use prost::Message;
 use prost_types::{Duration, Timestamp};
 
 /// The event id of a buffered event.
@@ -25,13 +25,13 @@ pub const SPECULATIVE_TASK: i32 = 3;
 /// The `state` of a closed run. Higher ones are leftovers of replication, or damaged.
 pub const STATE_COMPLETED: i32 = 3;
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct DescribeClusterResponse {
     #[prost(bool, tag = "12")]
     pub is_global_namespace_enabled: bool,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct GetWorkflowExecutionRawHistoryRequest {
     #[prost(string, tag = "1")]
     pub namespace_id: String,
@@ -47,7 +47,7 @@ pub struct GetWorkflowExecutionRawHistoryRequest {
     pub next_page_token: Bytes,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct GetWorkflowExecutionRawHistoryResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub next_page_token: Bytes,
@@ -56,7 +56,7 @@ pub struct GetWorkflowExecutionRawHistoryResponse {
     pub history_batches: Vec<DataBlob>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct DescribeMutableStateRequest {
     #[prost(string, tag = "1")]
     pub namespace: String,
@@ -67,13 +67,13 @@ pub struct DescribeMutableStateRequest {
     pub skip_force_reload: bool,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct DescribeMutableStateResponse {
     #[prost(message, optional, tag = "4")]
     pub database_mutable_state: Option<MutableState>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct MutableState {
     #[prost(btree_map = "int64, message", tag = "1")]
     pub activity_infos: BTreeMap<i64, ActivityInfo>,
@@ -96,10 +96,10 @@ pub struct MutableState {
 }
 
 /// A message whose content does not matter.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Unread {}
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct ExecutionInfo {
     #[prost(string, tag = "1")]
     pub namespace_id: String,
@@ -165,13 +165,13 @@ pub struct ExecutionInfo {
     pub workflow_task_suggest_continue_as_new_reasons: Vec<i32>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ExecutionStats {
     #[prost(int64, tag = "1")]
     pub history_size: i64,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct ExecutionState {
     #[prost(string, tag = "1")]
     pub create_request_id: String,
@@ -189,7 +189,7 @@ pub struct ExecutionState {
     pub first_execution_run_id: String,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RequestIdInfo {
     #[prost(int32, tag = "1")]
     pub event_type: i32,
@@ -197,7 +197,7 @@ pub struct RequestIdInfo {
     pub event_id: i64,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct ActivityInfo {
     /// When the current attempt is or was due.
     #[prost(message, optional, tag = "4")]
@@ -267,7 +267,7 @@ pub struct ActivityInfo {
     pub worker_control_task_queue: String,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct ActivityPause {
     #[prost(message, optional, tag = "1")]
     pub pause_time: Option<Timestamp>,
@@ -277,7 +277,7 @@ pub struct ActivityPause {
     pub rule_id: String,
 }
 
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ManualPause {
     #[prost(string, tag = "1")]
     pub identity: String,
@@ -285,7 +285,7 @@ pub struct ManualPause {
     pub reason: String,
 }
 
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ChildExecutionInfo {
     #[prost(string, tag = "5")]
     pub started_workflow_id: String,
@@ -298,7 +298,7 @@ pub struct ChildExecutionInfo {
 }
 
 /// The input of the workflow behind a schedule.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct StartScheduleArgs {
     #[prost(message, optional, tag = "2")]
     pub info: Option<ScheduleInfo>,
@@ -306,7 +306,16 @@ pub struct StartScheduleArgs {
     pub state: Option<ScheduleState>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+impl_message!(
+    DescribeClusterResponse,
+    GetWorkflowExecutionRawHistoryRequest,
+    GetWorkflowExecutionRawHistoryResponse,
+    DescribeMutableStateRequest,
+    DescribeMutableStateResponse,
+    StartScheduleArgs
+);
+
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct ScheduleState {
     /// Our record has the same numbers.
     #[prost(message, repeated, tag = "4")]

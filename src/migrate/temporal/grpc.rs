@@ -8,15 +8,15 @@ use anyhow::bail;
 use bristlecone_base::tls::client::{ApiChannel, ApiKey, ClientTls, Connector, Trust};
 use bristlecone_base::tls::pem::{self, Pem};
 use bristlecone_base::tls::{Purpose, unix_now};
+use bristlecone_proto::grpc::RawCodec;
 use bristlecone_proto::record::TemporalEndpoint;
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Request, Status};
 
 use super::{Call, Dialer, RESPONSE_BYTES_MAX, Temporal};
@@ -36,10 +36,6 @@ struct Connection {
     /// The channel, and when it was created or last carried a response.
     channel: Mutex<(ApiChannel, Instant)>,
 }
-
-/// Passes messages through without decoding them.
-#[derive(Debug, Clone, Copy)]
-struct Verbatim;
 
 impl Dialer for SystemDialer {
     fn dial(&self, endpoint: &TemporalEndpoint) -> Result<Arc<dyn Temporal>, Status> {
@@ -86,7 +82,7 @@ impl Connection {
         let channel = self.channel.lock().0.clone();
         let mut grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         grpc.ready().await.map_err(|error| self.broken(&error))?;
-        Ok(grpc.unary(request, path, Verbatim).await?.into_inner())
+        Ok(grpc.unary(request, path, RawCodec).await?.into_inner())
     }
 
     /// Calls in flight keep the connection that they began on.
@@ -137,38 +133,4 @@ fn unreachable(address: &str, error: &dyn Error) -> String {
 fn flags_for_temporal(advice: &str) -> String {
     let advice = advice.replace(" or set TEMPORAL_TLS=false", "");
     advice.replace("--tls", "--temporal-tls").replace("--api-key", "--temporal-api-key")
-}
-
-impl Codec for Verbatim {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        *self
-    }
-
-    fn decoder(&mut self) -> Self {
-        *self
-    }
-}
-
-impl Encoder for Verbatim {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&message);
-        Ok(())
-    }
-}
-
-impl Decoder for Verbatim {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
 }

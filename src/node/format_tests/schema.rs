@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
-use prost::Message;
+use bristlecone_proto::{API_DESCRIPTORS, Message, OWN_DESCRIPTORS};
 use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use regex::Regex;

@@ -21,15 +21,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use anyhow::ensure;
-use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{Cursor, Entry, Extent, GroupState, LogId, Membership, entry};
+use bristlecone_proto::{FEATURE_LEVEL_MAX, Message};
 use bristlecone_raft::Replay;
 use bristlecone_storage::log::LogReader;
 use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Direction, StateStore};
-use prost::Message;
 
 use super::Backup;
 use super::disk::Disk;

@@ -10,10 +10,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use anyhow::Context;
+use bristlecone_proto::Message;
 use bristlecone_proto::raft::{Extent, GroupState};
 use bristlecone_storage::state::keys::{self, GROUP_SLOT, Key, SLOTS};
 use bristlecone_storage::state::{Direction, StateStore};
-use prost::Message;
 
 use super::disk::Disk;
 use super::group::Recovered;

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{GroupState, LogId};
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Batch, Cursor, Direction, Error, KeyRange, Op, Read, Result, StateStore, Visitor};
 use bytes::Bytes;
-use prost::Message;
 
 /// Rows that are drawn from several stores. Only forward scans are supported.
 #[derive(Debug, Default)]

@@ -31,12 +31,11 @@ use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::time::nanos;
 use bristlecone_machine::{Entity, Run};
 use bristlecone_proto::entity::{EntityId, Input, Send, input};
-use bristlecone_proto::{EntityKind, record};
+use bristlecone_proto::{EntityKind, Message, record};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, SLOTS, Slot};
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, KeyRange, Limit, Malformed, Op, Read};
 use bytes::Bytes;
-use prost::Message;
 
 use super::overlay::Overlay;
 use super::report::{Corrections, Finding, Problem};

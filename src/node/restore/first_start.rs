@@ -14,12 +14,12 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
 use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_proto::Message;
 use bristlecone_proto::node::BootstrapSettings;
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Candidate, Cluster, Founding, Member, Restore, RestoredData, Shard};
 use bristlecone_storage::state::keys::{self, GROUP_SLOT, Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, KeyRange, StateStore};
-use prost::Message;
 
 use super::{describe_data, id_of, slots_of};
 use crate::config::NodeConfig;

@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bristlecone_backup::{GroupPlan, GroupReader, Progress, Repository, Rows};
+use bristlecone_proto::Message;
 use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{Extent, GroupState, LogId};
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, Limit, StateStore, keys};
-use prost::Message;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::first_start;
@@ -44,32 +45,35 @@ impl Loader<'_> {
     ///
     /// # Errors
     /// The backup cannot be read, or storage failed. The rows must not be used then, but another call continues.
-    pub async fn load_group(&self, group: &GroupPlan) -> anyhow::Result<()> {
-        let mut reader = self.open_reader(group).await?;
-        let (mut sorted, mut flushed): (Vec<Batch>, _) = (Vec::new(), Instant::now());
-        loop {
-            match reader.next().await {
-                Ok(Some(Rows::Chunk(chunk))) => {
-                    sorted.push(chunk);
-                    if sorted.iter().map(|chunk| chunk.bytes().len()).sum::<usize>() >= LOAD_BYTES {
+    pub fn load_group<'a>(&'a self, group: &'a GroupPlan) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(async move {
+            let mut reader = self.open_reader(group).await?;
+            let (mut sorted, mut flushed): (Vec<Batch>, _) = (Vec::new(), Instant::now());
+            loop {
+                match reader.next().await {
+                    Ok(Some(Rows::Chunk(chunk))) => {
+                        sorted.push(chunk);
+                        if sorted.iter().map(|chunk| chunk.bytes().len()).sum::<usize>() >= LOAD_BYTES {
+                            self.load_chunks(group, &mut sorted).await?;
+                        }
+                    }
+                    Ok(Some(Rows::Replayed(batches))) => {
                         self.load_chunks(group, &mut sorted).await?;
+                        self.advance(group, reader.position().context("the backup reader has failed")?, batches)
+                            .await?;
+                    }
+                    end @ (Ok(None) | Err(_)) => {
+                        self.load_chunks(group, &mut sorted).await?;
+                        end?;
+                        return self.advance(group, group.target, Vec::new()).await;
                     }
                 }
-                Ok(Some(Rows::Replayed(batches))) => {
-                    self.load_chunks(group, &mut sorted).await?;
-                    self.advance(group, reader.position().context("the backup reader has failed")?, batches).await?;
-                }
-                end @ (Ok(None) | Err(_)) => {
-                    self.load_chunks(group, &mut sorted).await?;
-                    end?;
-                    return self.advance(group, group.target, Vec::new()).await;
+                if flushed.elapsed() >= FLUSH_INTERVAL {
+                    self.flush().await?;
+                    flushed = Instant::now();
                 }
             }
-            if flushed.elapsed() >= FLUSH_INTERVAL {
-                self.flush().await?;
-                flushed = Instant::now();
-            }
-        }
+        })
     }
 
     /// Deletes a group's rows and its progress.

@@ -4,14 +4,15 @@ use std::ops::{ControlFlow, Range};
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_engine::metadata::{MetaView, migration};
+use bristlecone_engine::put_row::PutRow;
 use bristlecone_machine::time::nanos;
+use bristlecone_proto::Message;
 use bristlecone_proto::record::{ApiKey, Cluster, Head, Namespace, Placement, Restore, RestoredData, Task};
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, TaskQueueKind};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_storage::state::keys::{self, Key, META_SLOT, RunRow, Slot};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, StateStore};
 use bytes::Bytes;
-use prost::Message;
 
 use super::id_of;
 

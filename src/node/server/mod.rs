@@ -21,6 +21,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 pub use builder::ServerBuilder;
@@ -158,10 +159,10 @@ impl Server {
 
     /// Returns a handle, and the future that runs the node. The caller must drive that future.
     #[doc(hidden)]
-    pub fn new(config: NodeConfig) -> (Self, impl Future<Output = ()> + Send) {
+    pub fn new(config: NodeConfig) -> (Self, BoxFuture<'static, ()>) {
         let (stop, stop_requests) = watch::channel(None);
         let (publisher, progress) = watch::channel(Progress::default());
-        (Self { progress, stop }, supervisor::supervise(config, stop_requests, publisher))
+        (Self { progress, stop }, supervisor::supervise(config, stop_requests, publisher).boxed())
     }
 
     /// Begins a graceful stop. `cause` is for the log.

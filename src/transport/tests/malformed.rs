@@ -1,9 +1,9 @@
 //! Malformed input on the internal port closes the sender's connection and affects no other.
 
+use bristlecone_proto::Message;
 use bristlecone_proto::node::Hello;
 use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
-use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;

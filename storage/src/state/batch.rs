@@ -13,7 +13,6 @@
 //! Every [`Batch`] is well-formed, because external bytes can only become one through [`Batch::decode`].
 
 use bytes::Bytes;
-use prost::Message;
 use thiserror::Error;
 
 use super::keys::{Key, Slot};
@@ -266,11 +265,13 @@ impl BatchBuilder {
         self.bytes.extend_from_slice(&range.end);
     }
 
-    /// Adds an [`Op::Put`] for a typed key, encoding `message` directly into the batch.
-    pub fn put_row(&mut self, slot: Slot, key: &Key<'_>, message: &impl Message) {
+    /// Adds an [`Op::Put`] for a typed key, and returns its value of `len` zero bytes for the caller to fill.
+    pub fn put_zeroed(&mut self, slot: Slot, key: &Key<'_>, len: usize) -> &mut [u8] {
         self.push_row_op(PUT, slot, key);
-        put_varint(&mut self.bytes, message.encoded_len());
-        message.encode_raw(&mut self.bytes);
+        put_varint(&mut self.bytes, len);
+        let start = self.bytes.len();
+        self.bytes.resize(start + len, 0);
+        self.bytes.split_at_mut(start).1
     }
 
     /// Adds an [`Op::Delete`] for a typed key.

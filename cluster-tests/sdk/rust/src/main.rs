@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the API address of node 1, 2 or 3.
 fn address(node: usize) -> String {
-    let nodes = std::env::var("BRISTLECONE_NODES").expect("`scripts/test rust` provides the cluster");
+    let nodes = std::env::var("BRISTLECONE_NODES").expect("`scripts/test --long rust` provides the cluster");
     nodes.split(',').nth(node - 1).expect("the cluster has three nodes").to_owned()
 }
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_archive::{Archive, Search};
 use bristlecone_objects::{ModelBlobs, Stores};
+use bristlecone_proto::Message;
 use bristlecone_proto::record::Visibility;
 use bristlecone_query::Filter;
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::keys::{self, Id, Key, slot_of};
 use bristlecone_storage::state::{Direction, Limit, Read};
 use bytes::Bytes;
-use prost::Message;
 use tokio::time::Instant;
 
 use crate::node::SimNode;

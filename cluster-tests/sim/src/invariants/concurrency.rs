@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_engine::metadata::META_GROUP;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::Message;
 use bristlecone_proto::admin::{
     DescribeConcurrencyLimitRequest, SetConcurrencyLimitRequest, UnsetConcurrencyLimitRequest,
 };
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_proto::node::{LimitStatus, Throttle};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::{Activity, Entity, Head};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_storage::state::keys::{self, EntityRow, Key, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Read};
-use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::replicas::statuses;

@@ -4,8 +4,8 @@
 //! In addition, every run treats the repair of a node whose disk was not damaged as a violation.
 
 use anyhow::{Context, ensure};
+use bristlecone_proto::Message;
 use bristlecone_proto::raft::Vote;
-use prost::Message;
 
 use super::replicas;
 use crate::node::SimNode;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use bristlecone_backup::{PointRef, Repository, Rows};
 use bristlecone_machine::Usage;
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, EntityRow, Key, RunRow, SLOTS, UsageRow};
 use bristlecone_storage::state::{Direction, Limit, ModelOptions, ModelStore, Read, StateStore};
 use bristlecone_storage::vfs::ModelVfs;
 use bytes::Bytes;
-use prost::Message;
 
 use crate::backups::no_progress;
 use crate::bank::{ACCOUNTS, Books, OPENING_BALANCE, Transfer, Write, message_of};

@@ -4,11 +4,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
-use bristlecone_proto::record;
+use bristlecone_proto::{Message, record};
 use bristlecone_raft::Group;
 use bristlecone_storage::state::keys::{self, EntityRow, Key, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Limit, ModelStore, Read};
-use prost::Message;
 
 use crate::world::World;
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_engine::loader;
 use bristlecone_machine::Run;
+use bristlecone_proto::Message;
 use bristlecone_proto::admin::{
     DescribeConcurrencyLimitRequest, SetConcurrencyLimitRequest, UnsetConcurrencyLimitRequest,
 };
@@ -20,7 +21,6 @@ use bristlecone_proto::record::Entity;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_storage::state::keys::{self, EntityRow, Key, Slot};
 use bristlecone_storage::state::{Direction, Read};
-use prost::Message;
 use tokio::time::sleep;
 
 use super::concurrency::{admin, of_certain_shards, retry};

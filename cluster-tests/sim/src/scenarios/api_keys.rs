@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use bristlecone_api::auth::{AuthError, AuthOptions, BuiltinClaimMapper, ClaimMapper, Credentials, api_key};
 use bristlecone_engine::metadata::META_GROUP;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{CreateApiKeyRequest, RevokeApiKeyRequest};
+use bristlecone_proto::grpc::AdminServiceClient;
 use tokio::time::{Instant, sleep};
 
 use super::{TestCluster, WAIT_TIMEOUT, internals, until};

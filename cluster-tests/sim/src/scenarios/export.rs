@@ -9,6 +9,7 @@ use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_migrate::export::wire::{ImportRequest, ImportResponse};
 use bristlecone_migrate::source::wire::DescribeClusterResponse;
 use bristlecone_migrate::temporal::{Call, Dialer, Temporal};
+use bristlecone_proto::Message;
 use bristlecone_proto::migration::{ExportNamespaceRequest, Options as ExportOptions, Phase};
 use bristlecone_proto::record::TemporalEndpoint;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -21,7 +22,6 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 

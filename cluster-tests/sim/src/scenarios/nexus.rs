@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Quarantine, input};
+use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleNexusOperationCommandAttributes};
 use bristlecone_proto::temporal::api::common::v1::{Callback, callback};
@@ -17,7 +18,6 @@ use bristlecone_proto::temporal::api::nexus::v1::{
     response,
 };
 use bristlecone_proto::temporal::api::operatorservice::v1::CreateNexusEndpointRequest;
-use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeNexusOperationExecutionRequest, GetWorkflowExecutionHistoryRequest, PollNexusTaskQueueRequest,

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
-use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::{RestoreNamespaceRequest, SoftDeleteNamespaceRequest};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, TerminateWorkflowExecutionRequest,

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, Input, Reply, input, reply};
 use bristlecone_proto::node::{
     EntityCall, Hello, Notice, Offer, OfferedTask, QueueKey, Request, Response, notice, request, response,
@@ -16,7 +17,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_transport::frame::{self, Decoder, Frame, Kind};
 use bytes::BufMut;
-use prost::Message;
 
 use crate::target::{Target, Verdict};
 

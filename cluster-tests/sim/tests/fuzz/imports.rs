@@ -3,13 +3,12 @@
 use bristlecone_base::proto_json;
 use bristlecone_machine::{Entity, Step, check, deadline};
 use bristlecone_proto::entity::{EntityId, Import, ImportRun, RunState, import, input, reply};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, SignalWorkflowExecutionRequest, TerminateWorkflowExecutionRequest,
 };
-use prost::Message;
+use bristlecone_proto::{Message, record};
 use prost_types::Timestamp;
 use serde_json::{Value, json};
 

@@ -4,10 +4,10 @@ use bristlecone_base::token::Tokens;
 use bristlecone_engine::nexus::{
     CallError, Completion, CompletionToken, Reply, client, failure, link, payload, server, token,
 };
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use prost::Message;
 
 use crate::target::{Target, Verdict};
 

@@ -4,7 +4,6 @@
 
 use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::{Entity, Limits, Namespace, Step, StepContext, deadline, step};
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, input, reply};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::schedule::v1::{
@@ -15,7 +14,7 @@ use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CreateScheduleRequest, ListScheduleMatchingTimesRequest, StartWorkflowExecutionRequest,
 };
-use prost::Message;
+use bristlecone_proto::{EntityKind, Message};
 use prost_types::{Duration, Timestamp};
 
 use crate::target::{Target, Verdict};

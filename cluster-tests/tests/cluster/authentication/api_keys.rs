@@ -2,15 +2,13 @@
 
 use std::process::Output;
 
-use bristlecone_cluster_tests::raw::Raw;
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::Message;
+use bristlecone_proto::grpc::{OperatorServiceClient, RawCodec, WorkflowServiceClient};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
-use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
-use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, RegisterNamespaceRequest};
 use bristlecone_tier::tier;
 use bytes::Bytes;
-use prost::Message;
 use serde_json::Value;
 use tonic::client::Grpc;
 use tonic::{Code, Request, Status};
@@ -196,7 +194,7 @@ async fn describe_after(
         // The node may already have given up on the call.
         drop(release.unbounded_send(Bytes::from(message.encode_to_vec())));
     };
-    tokio::join!(grpc.client_streaming(with_key(released, key), path, Raw), send).0.map(drop)
+    tokio::join!(grpc.client_streaming(with_key(released, key), path, RawCodec), send).0.map(drop)
 }
 
 /// Treats `repeated`, the code that a retry of a successful call returns, as success.

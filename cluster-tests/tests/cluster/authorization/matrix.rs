@@ -95,7 +95,7 @@ impl Rpc {
             let mut request = DynamicMessage::new(input);
             // Cluster-wide RPCs have no such field.
             drop(request.try_set_field_by_name("namespace", Value::String(namespace.to_owned())));
-            request.encode_to_vec()
+            prost::Message::encode_to_vec(&request)
         };
         let request = self.input.clone().map(encode).unwrap_or_default();
         denial(&client.send_encoded(&format!("/{}/{}", self.service, self.method), request.into()).await)
@@ -189,7 +189,7 @@ async fn anonymous_requests_are_not_read(anonymous: &Client) {
     for path in [path::<StartWorkflowExecutionRequest>(), path::<JoinNodeRequest>()] {
         until("a denial before the request is sent", WAIT, || async {
             let (endless, path) = (Request::new(futures::stream::pending()), path.parse().expect("a valid path"));
-            let outcome = anonymous.grpc().await?.client_streaming(endless, path, Raw).await;
+            let outcome = anonymous.grpc().await?.client_streaming(endless, path, RawCodec).await;
             denial(&outcome).ok_or_else(|| anyhow::anyhow!("{outcome:?}"))
         })
         .await;

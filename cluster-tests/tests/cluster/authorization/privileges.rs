@@ -58,7 +58,7 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
         });
         async move {
             let (request, path) = (holder.request(body), path.parse().expect("a valid path"));
-            holder.grpc().await?.client_streaming(request, path, Raw).await
+            holder.grpc().await?.client_streaming(request, path, RawCodec).await
         }
     };
     let revoke = async {

@@ -117,7 +117,7 @@ async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
 }
 
 /// Asserts that the first final response to a request is the rejection for this quota.
-async fn rejected<Q: Message + Name>(client: &Client, request: &Q, quota: &str) {
+async fn rejected<Q: Name>(client: &Client, request: &Q, quota: &str) {
     until(quota, WAIT, || async {
         let status = client.send_once(&path::<Q>(), request.encode_to_vec().into()).await.expect_err(quota);
         ensure!(status.code() == Code::ResourceExhausted && status.message().contains(quota), "{status:?}");

@@ -11,7 +11,7 @@ use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::program::Program;
 use bristlecone_cluster_tests::{Cluster, Node, until};
 use bristlecone_proto::admin::BackupStatusRequest;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_tier::tier;
 use prost_types::Timestamp;
 

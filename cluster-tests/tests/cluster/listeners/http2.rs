@@ -1,6 +1,6 @@
 //! A minimal HTTP/2 client that lets a test control when each frame is sent.
 
-use prost::Message;
+use bristlecone_proto::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -4,19 +4,19 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bristlecone_cluster_tests::cluster::shard_of;
-use bristlecone_cluster_tests::raw::Raw;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::admin::ClusterStatusResponse;
+use bristlecone_proto::grpc::RawCodec;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeNamespaceRequest, DescribeNamespaceResponse, PollWorkflowTaskQueueRequest, RegisterNamespaceRequest,
     StartWorkflowExecutionRequest,
 };
+use bristlecone_proto::{Message, Name};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use prost::{Message, Name};
 use tokio::time::Instant;
 use tonic::client::Grpc;
 use tonic::codec::CompressionEncoding;
@@ -69,7 +69,7 @@ impl Hostile {
     }
 
     /// Makes one attempt on the connection selected by `number`. Accepts responses up to 4 MiB, the client default.
-    pub async fn call<Q: Message + Name>(&self, number: usize, request: &Q, time: Duration) -> Result<Bytes, Status> {
+    pub async fn call<Q: Name>(&self, number: usize, request: &Q, time: Duration) -> Result<Bytes, Status> {
         self.send::<Q>(number, request.encode_to_vec().into(), time, false).await
     }
 
@@ -88,11 +88,11 @@ impl Hostile {
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut request = Request::new(bytes);
         request.set_timeout(time);
-        grpc.unary(request, path::<Q>().parse().expect("valid"), Raw).await.map(tonic::Response::into_inner)
+        grpc.unary(request, path::<Q>().parse().expect("valid"), RawCodec).await.map(tonic::Response::into_inner)
     }
 
     /// Retries until the request succeeds. A rejection for lack of memory must be temporary.
-    pub async fn call_until_ok<Q: Message + Name, A: Message + Default>(&self, number: usize, request: &Q) -> A {
+    pub async fn call_until_ok<Q: Name, A: Message + Default>(&self, number: usize, request: &Q) -> A {
         A::decode(self.send_until_ok::<Q>(number, request.encode_to_vec().into()).await).expect("a valid response")
     }
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::Node;
+use bristlecone_proto::Message;
 use bristlecone_proto::node::{Hello, Request, Response, request, response};
 use bristlecone_proto::record::Keyring;
-use prost::Message;
 use rcgen::{CertificateParams, Issuer, KeyPair, SanType};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;

@@ -9,6 +9,7 @@ use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, 
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape::{get, metric};
 use bristlecone_cluster_tests::{Cluster, archival, until};
+use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowType};
@@ -16,7 +17,6 @@ use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, CommandType, Ev
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::namespace::v1::NamespaceConfig;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
-use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::schedule::v1::{
     Schedule, ScheduleAction, SchedulePatch, ScheduleSpec, TriggerImmediatelyRequest, schedule_action,
 };

@@ -9,7 +9,7 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, archival, until};
 use bristlecone_proto::admin::ResumeClusterRequest;
-use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::ListArchivedWorkflowExecutionsRequest;
 use bristlecone_tier::tier;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
+use bristlecone_proto::Message;
 use bristlecone_proto::admin::{ListTaskQueuesRequest, ListTaskQueuesResponse};
 use bristlecone_proto::node::QueueSelection;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::super::{Result, errors};

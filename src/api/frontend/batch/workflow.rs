@@ -13,8 +13,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeBatchOperationResponse, DescribeWorkflowExecutionResponse, StartBatchOperationRequest,
     StartWorkflowExecutionRequest,
 };
+use bristlecone_proto::{Message, Name};
 use bytes::Bytes;
-use prost::{Message, Name};
 
 use super::progress::{Progress, Stats, json, payloads, read, read_one};
 use super::request::{execution_type, identity, operation_type};

@@ -39,16 +39,18 @@ const CONCURRENT_MAX: usize = 16;
 const CONCURRENT_PER_NAMESPACE_MAX: usize = 4;
 
 /// Runs until the node stops. The job is idle unless this node leads the meta group, and while the cluster is held.
-pub async fn run(frontend: Frontend) {
-    let mut job = Job { frontend, subjects: BTreeMap::new(), running: FuturesUnordered::new() };
-    let mut ticker = interval(PASS_INTERVAL);
-    loop {
-        tokio::select! {
-            biased;
-            Some((subject, outcome)) = job.running.next() => job.finish(&subject, outcome),
-            _ = ticker.tick() => job.pass(),
+pub fn run(frontend: Frontend) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut job = Job { frontend, subjects: BTreeMap::new(), running: FuturesUnordered::new() };
+        let mut ticker = interval(PASS_INTERVAL);
+        loop {
+            tokio::select! {
+                biased;
+                Some((subject, outcome)) = job.running.next() => job.finish(&subject, outcome),
+                _ = ticker.tick() => job.pass(),
+            }
         }
-    }
+    })
 }
 
 struct Job {

@@ -271,8 +271,8 @@ pub fn find<'a>(mut message: &'a [u8], path: &[u32]) -> Option<&'a [u8]> {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::Message;
     use bristlecone_proto::temporal::api::workflowservice::v1::SignalWorkflowExecutionRequest;
-    use prost::Message;
 
     use super::*;
 

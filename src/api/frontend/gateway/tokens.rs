@@ -7,14 +7,14 @@
 use bristlecone_base::token::Tokens;
 use bristlecone_proto::entity::{ActivityTaskToken, EntityId, HistoryPageToken, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
+use bristlecone_proto::{Message, impl_message};
 use bytes::Bytes;
-use prost::Message;
 
 use super::layout::find;
 use crate::frontend::history::{HistoryResponse, is_first_page};
 
 /// Temporal's token for a workflow task or an activity task.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TaskToken {
     #[prost(string, tag = "1")]
     pub namespace_id: String,
@@ -35,7 +35,7 @@ pub struct TaskToken {
 }
 
 /// Temporal's token for the next page of a history, oldest event first.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 struct HistoryToken {
     #[prost(string, tag = "1")]
     run_id: String,
@@ -48,6 +48,8 @@ struct HistoryToken {
     #[prost(bytes = "bytes", tag = "6")]
     position: Bytes,
 }
+
+impl_message!(TaskToken, HistoryToken);
 
 impl TaskToken {
     pub fn parse(token: &[u8]) -> Option<Self> {

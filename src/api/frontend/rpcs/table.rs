@@ -20,7 +20,7 @@ use bristlecone_base::memory::Priority;
 use bristlecone_base::token::Tokens;
 
 use super::{
-    Action, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, RpcStatus, WORKFLOW_SERVICE,
+    Action, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, RpcStatus, Targeted, WORKFLOW_SERVICE,
     WhileHeld, disabled, targets,
 };
 use crate::auth::Requirement;
@@ -80,10 +80,7 @@ macro_rules! rpcs {
             },)*)?
         ];
 
-        $(impl RpcRequest for $request {
-            type Response = $response;
-            const RPC: &'static str = stringify!($name);
-
+        $(impl Targeted for $request {
             fn target_namespace(&self) -> Option<&str> {
                 rpcs!(@namespace $scope self)
             }
@@ -92,6 +89,11 @@ macro_rules! rpcs {
                 let target = rpcs!(@target $(targets::$target(&(*self)$(.$field)?, _tokens))?);
                 Target { name: rpcs!(@authorized $permission self), ..target }
             }
+        })*
+
+        $(impl RpcRequest for $request {
+            type Response = $response;
+            const RPC: &'static str = stringify!($name);
 
             fn handle(self, frontend: Frontend, call: Call) -> impl Future<Output = Result<$response>> + Send {
                 rpcs!(@handle $long_poll $handlers::$handler::handle, frontend, call, self)

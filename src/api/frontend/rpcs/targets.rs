@@ -5,6 +5,7 @@
 use bristlecone_base::token::Tokens;
 use bristlecone_machine::retention;
 use bristlecone_proto::entity::{ActivityTaskToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken};
+use bristlecone_proto::impl_message;
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{WorkflowIdConflictPolicy, WorkflowIdReusePolicy};
@@ -30,6 +31,8 @@ pub(in crate::frontend) struct UnhandledRequest {
     #[prost(string, tag = "1")]
     pub namespace: String,
 }
+
+impl_message!(UnhandledRequest);
 
 impl prost::Name for UnhandledRequest {
     const NAME: &'static str = "Request";

@@ -1,8 +1,8 @@
 //! `ListNamespaces` lists namespaces in name order.
 
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListNamespacesRequest, ListNamespacesResponse};
-use prost::Message;
 
 use crate::frontend::{Call, Frontend, Result};
 

@@ -1,10 +1,10 @@
 //! `ListWorkerDeployments` returns the deployments of a namespace, ordered by name.
 
 use bristlecone_engine::metadata::deployments::NamespaceDeployments;
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListWorkerDeploymentsRequest, ListWorkerDeploymentsResponse,
 };
-use prost::Message;
 
 use crate::frontend::deployments::describe::deployment_summary;
 use crate::frontend::{Call, Frontend, Result};

@@ -1,8 +1,8 @@
 //! Converts the JSON body of a request to an encoded message.
 
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bytes::Bytes;
-use prost::Message;
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 
 use super::text::Json;
@@ -64,7 +64,7 @@ pub(super) fn append_leaf(field: &FieldDescriptor, json: &str, out: &mut Vec<u8>
         let error = error.to_string();
         error.rsplit_once(" at line ").map_or(error.as_str(), |(reason, _)| reason).to_owned()
     })?;
-    out.extend(message.encode_to_vec());
+    out.extend(prost::Message::encode_to_vec(&message));
     Ok(())
 }
 

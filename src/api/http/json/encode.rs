@@ -5,10 +5,10 @@ use std::fmt::Display;
 
 use bristlecone_base::memory::{self, next_field};
 use bristlecone_machine::reply::{code, plain};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bytes::Bytes;
-use prost::Message;
 use prost_reflect::{DynamicMessage, FieldDescriptor, MessageDescriptor};
 use prost_types::Any;
 

@@ -5,7 +5,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeTaskQueueResponse, GetWorkflowExecutionHistoryRequest, RespondActivityTaskFailedRequest,
     SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
 };
-use prost::{Message, Name};
+use bristlecone_proto::{Message, Name};
 use prost_reflect::DynamicMessage;
 
 use super::*;

@@ -12,7 +12,7 @@ use prost_types::Any;
 
 use super::*;
 
-fn checked<M: Message + Name + Default>(message: &M) -> Result<M> {
+fn checked<M: Name + Default>(message: &M) -> Result<M> {
     let checked = check::<M>(message.encode_to_vec().into())?;
     Ok(M::decode(checked.bytes).expect("a checked request decodes"))
 }
@@ -81,7 +81,7 @@ fn packed_messages_are_checked_too() {
     let wide = Any::from_msg(&response(outcome::Value::Success(payloads))).expect("it encodes");
     assert!(checked(&completion_with(wide)).is_err());
 
-    let malformed = completion_with(Any { type_url: Response::type_url(), value: vec![0x0a, 0x7f] });
+    let malformed = completion_with(Any { type_url: format!("/{}", Response::full_name()), value: vec![0x0a, 0x7f] });
     assert_eq!(checked(&malformed).as_ref(), Ok(&malformed), "the state machine reports it");
 }
 

@@ -15,10 +15,10 @@
 use std::collections::BTreeSet;
 
 use bristlecone_base::memory::{CacheShare, victims};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::{Offer, OfferedTask, PollRegister, QueueKey};
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::{Brokers, Offered, Pool, Queue, Throughput};

@@ -14,6 +14,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::META_SLOT;
 
 use super::{KEY_LIMITS_MAX, MetaView, changed, check_new, row};
+use crate::put_row::PutRow;
 
 /// Most workflow types of a namespace that have a limit.
 const TYPES_MAX: usize = 200;

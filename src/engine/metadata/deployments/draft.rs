@@ -21,6 +21,7 @@ use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 use super::errors;
 use super::index::{DeploymentEntry, NamespaceDeployments, VersionEntry};
 use crate::metadata::MetaView;
+use crate::put_row::PutRow;
 
 /// Largest in-memory size of one version, with its task queues, metadata and compute configuration.
 const VERSION_BYTES_MAX: usize = 1 << 20;

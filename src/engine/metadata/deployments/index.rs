@@ -10,10 +10,9 @@ use std::sync::Arc;
 use anyhow::Context;
 use bristlecone_base::memory::weigh;
 use bristlecone_proto::node::TaskKind;
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
 use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentVersion, WorkerDeploymentVersionInfo};
-use prost::Message;
+use bristlecone_proto::{Message, record};
 
 use super::routing::QueueRouting;
 use crate::metadata::MetaView;

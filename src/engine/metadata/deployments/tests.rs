@@ -13,6 +13,7 @@ use bristlecone_storage::state::keys::{Key, META_SLOT};
 
 use super::*;
 use crate::metadata::decide::create_namespace;
+use crate::put_row::PutRow;
 
 const NAMESPACE_ID: &str = "ns";
 

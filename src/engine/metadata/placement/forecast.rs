@@ -14,6 +14,7 @@ use super::settings::{is_frozen, rebuild_after};
 use super::{Observed, changes, outage, planned_voters, sizing};
 use crate::metadata::MetaView;
 use crate::metadata::splits::{child_of, cut_of};
+use crate::put_row::PutRow;
 
 /// The limits of a forecast. Growing from 3 to 50 nodes stays well within them.
 const ROUNDS_MAX: usize = 500;

@@ -12,6 +12,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 
 use crate::metadata::{MetaView, locality};
+use crate::put_row::PutRow;
 
 /// How long a member may be silent before its replicas are rebuilt, unless an operator has set another time.
 pub const REBUILD_AFTER_DEFAULT: Duration = Duration::from_secs(600);

@@ -16,6 +16,7 @@ use bristlecone_storage::state::keys::{Key, META_SLOT, SLOTS};
 use super::ObservedShard;
 use super::moves::{Plan, WEIGHT_MAX, width};
 use crate::metadata::{MetaView, splits};
+use crate::put_row::PutRow;
 
 /// How long the members must stay the same before shards split for their number or their cores.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(5);

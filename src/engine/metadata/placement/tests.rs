@@ -10,6 +10,7 @@ use super::moves::MOVES_PER_NODE_MAX;
 use super::spread::Domains;
 use super::*;
 use crate::metadata::decide::decide;
+use crate::put_row::PutRow;
 
 const SHARD: u64 = 2;
 
@@ -43,7 +44,7 @@ impl Model {
         model
     }
 
-    fn write(&mut self, key: &Key<'_>, row: &impl prost::Message) {
+    fn write(&mut self, key: &Key<'_>, row: &impl bristlecone_proto::Message) {
         let mut rows = BatchBuilder::new();
         rows.put_row(META_SLOT, key, row);
         self.view = self.view.after(1, &rows.finish().unwrap()).unwrap();

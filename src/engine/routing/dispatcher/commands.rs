@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::ActivityTaskToken;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::nexus::v1::{Request, StartOperationRequest, request};
 use bristlecone_proto::temporal::api::nexusservices::workerservice::v1::ExecuteCommandsRequest;
 use bristlecone_proto::temporal::api::worker::v1::{CancelActivityCommand, WorkerCommand, worker_command};
 use bytes::Bytes;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::TaskDispatcher;

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 
 use bristlecone_base::memory::{Charge, Priority, Tenant, next_field, weigh_encoded};
 use bristlecone_machine::{abridge, not_at_boundary, reply};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, RunHistory};
 use bristlecone_proto::record::HistoryPosition;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -20,7 +21,6 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 use bristlecone_storage::runtime::compute;
 use bytes::Bytes;
-use prost::Message;
 use tokio::time::Instant;
 
 use crate::routing::errors::corrupt_history;

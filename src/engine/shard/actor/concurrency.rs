@@ -7,6 +7,7 @@ use bristlecone_proto::record::Permit;
 
 use super::Actor;
 use crate::matching::LimitedQueue;
+use crate::put_row::PutRow;
 use crate::shard::EntityKey;
 use crate::shard::mailbox::Claim;
 use crate::shard::permits::{Permits, owner_key};

@@ -15,6 +15,7 @@ use rand::{RngExt, SeedableRng};
 use super::level::{FLOWS_MAX, OFFERED_MAX, WAITING_MAX};
 use super::*;
 use crate::metadata::deployments::is_in_ramp;
+use crate::put_row::PutRow;
 use crate::shard::rows;
 
 const SLOTS: Slot = 7;

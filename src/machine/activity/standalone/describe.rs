@@ -3,7 +3,6 @@
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{EntityId, reply::Kind};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::{
     ActivityExecutionInfo, ActivityExecutionOutcome, CallbackInfo, activity_execution_outcome::Value, callback_info,
 };
@@ -14,7 +13,7 @@ use bristlecone_proto::temporal::api::enums::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse,
 };
-use prost::Message;
+use bristlecone_proto::{Message, record};
 
 use super::{SCHEDULED_EVENT_ID, activity_type, attach, find, is_paused, latest};
 use crate::entity::Run;

@@ -8,10 +8,10 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use prost::Message;
 
 use super::Draft;
 use crate::admission;

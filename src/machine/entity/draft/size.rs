@@ -9,7 +9,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use prost::Message;
+use bristlecone_proto::Message;
 
 use super::Draft;
 use crate::entity::Run;

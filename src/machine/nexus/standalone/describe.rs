@@ -2,6 +2,7 @@
 
 use alloc::vec::Vec;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record::{self, CallState, NexusCancellation};
 use bristlecone_proto::temporal::api::enums::v1::{NexusOperationExecutionStatus, WorkflowExecutionStatus as Status};
@@ -14,7 +15,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::describe_nexus_operat
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeNexusOperationExecutionRequest, DescribeNexusOperationExecutionResponse,
 };
-use prost::Message;
 
 use super::{check_ids, input, operation};
 use crate::entity::draft::Draft;

@@ -88,13 +88,12 @@ use bristlecone_proto::entity::{
     Poll, PurgeEntity, PurgeRun, StartActivity, StartWorkflowTask, StickyUnavailable, UndoActivityStart,
     UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
 };
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, Principal, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::update::v1::{Input as UpdateInput, Meta, Request};
+use bristlecone_proto::{Message, record};
 use bytes::Bytes;
-use prost::Message;
 use prost_types::Duration;
 
 use self::standalone::entity_of;

@@ -28,10 +28,9 @@ use bristlecone_machine::{
     Deadlines, Entity, Limits, Namespace, Row, StepContext, UpdateStateChange, check, deadline, step,
 };
 use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, RunHistory, input, reply};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use prost::Message;
+use bristlecone_proto::{Message, record};
 
 use store::Store;
 

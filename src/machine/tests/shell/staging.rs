@@ -1,10 +1,10 @@
 //! Stages the new run of a reset, as the node that serves the call does.
 
 use bristlecone_machine::abridge;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{Reapply, Reset, RunHistory, Stage, StageProgress, StagedRun, input, reply};
 use bristlecone_proto::record::HistoryPosition;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
-use prost::Message;
 
 use super::{Shell, of};
 

@@ -1,6 +1,7 @@
 //! The update, update-with-start and reset operations, and the workers' update messages.
 
 use bristlecone_machine::Run;
+use bristlecone_proto::Name;
 use bristlecone_proto::entity::{Reset, UpdateWithStart, input};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -12,7 +13,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::respond_workflow_task
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, UpdateWorkflowExecutionRequest,
 };
-use prost::Name;
 use prost_types::Any;
 
 use super::ops::StartOptions;
@@ -133,7 +133,7 @@ fn respond(id: &str) -> Message {
     message(id, &response)
 }
 
-fn message<M: prost::Message + Name>(id: &str, body: &M) -> Message {
+fn message<M: Name>(id: &str, body: &M) -> Message {
     let body = Any { type_url: format!("type.googleapis.com/{}", M::full_name()), value: body.encode_to_vec() };
     Message { id: format!("{id}/{}", M::NAME), protocol_instance_id: id.into(), body: Some(body), ..Message::default() }
 }

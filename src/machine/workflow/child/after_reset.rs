@@ -17,12 +17,11 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{
     AwaitChild, ChildOutcome, EntityId, Rejection, RunRef, input, reply::Kind as ReplyKind,
 };
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::RetryState;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionFailedEventAttributes};
-use prost::Message;
+use bristlecone_proto::{Message, record};
 
 use super::{ClosedChild, is_child_of, run_with_started_child};
 use crate::entity::Run;

@@ -4,6 +4,7 @@ use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{Reply, reply};
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{
     EventReference, Reference, RequestIdReference,
@@ -14,7 +15,6 @@ use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueResponse, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
-use prost::Message;
 
 use crate::entity::Run;
 use crate::entity::draft::Draft;

@@ -4,11 +4,11 @@ use alloc::format;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{Rejection, UpdateStatus, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecutionRequest;
-use prost::Message;
 
 use super::{callbacks, in_flight, status};
 use crate::context::Limits;

@@ -18,7 +18,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
 use bristlecone_proto::temporal::api::update::v1::{Acceptance, Rejection, Response};
-use prost::{Message, Name};
+use bristlecone_proto::{Message, Name};
 use prost_types::Any;
 
 use super::admit::check_total;

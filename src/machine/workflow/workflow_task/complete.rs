@@ -18,7 +18,6 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{
     CompleteWorkflowTask, Rejection, WorkflowTaskCompleted, WorkflowTaskStarted, WorkflowTaskToken, reply::Kind,
 };
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{
     VersioningBehavior, WorkerVersioningMode, WorkflowTaskFailedCause as Cause,
@@ -26,7 +25,7 @@ use bristlecone_proto::temporal::api::enums::v1::{
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskCompletedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest as Request;
-use prost::Message;
+use bristlecone_proto::{Message, record};
 use prost_types::Timestamp;
 
 use super::{pages, response, start, timeout, token};

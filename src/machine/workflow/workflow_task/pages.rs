@@ -10,12 +10,12 @@ use alloc::format;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{Rejection, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::errordetails::v1::WorkflowTaskCompletionBufferLostFailure;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest as Request;
-use prost::Message;
 
 use crate::entity::Run;
 use crate::reply::{self, code};

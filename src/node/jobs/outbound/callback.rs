@@ -26,10 +26,10 @@ use bristlecone_proto::temporal::api::common::v1::{Payload, callback};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::nexus::v1::request::{Capabilities, Variant};
 use bristlecone_proto::temporal::api::nexus::v1::{Request, StartOperationRequest};
+use bristlecone_proto::{Message, impl_message};
 use bristlecone_storage::planted;
 use bristlecone_storage::state::Read;
 use bristlecone_storage::state::keys::{Key, RunRow, Slot};
-use prost::Message;
 use tokio::time::Instant;
 
 use super::call::{Attempted, Call, Skipped};
@@ -59,7 +59,7 @@ struct Failed {
 
 /// `temporal.api.notificationservice.v1.OnCompleteRequest`, which is not among the API's descriptors. Exactly one of
 /// the first two fields is set.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 struct OnCompleteRequest {
     #[prost(message, optional, tag = "1")]
     success: Option<Payload>,
@@ -68,6 +68,8 @@ struct OnCompleteRequest {
     #[prost(message, optional, tag = "3")]
     source_context: Option<Payload>,
 }
+
+impl_message!(OnCompleteRequest);
 
 /// Makes the attempt at the shard time `now`, and returns the input that records its outcome.
 pub(super) async fn attempt(call: &mut Call<'_>, now: UnixNanos) -> Result<Attempted, Skipped> {

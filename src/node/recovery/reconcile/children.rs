@@ -17,6 +17,7 @@ use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::time::{RealTime, nanos};
 use bristlecone_machine::workflow::time_skipping::inherited_offset;
 use bristlecone_machine::{Entity, Limits, Row, Run, StepContext};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{
     AwaitChild, ChildClosed, EntityId, Input, ParentClosed, ParentRecorded, Reply, RunRef, reply,
@@ -30,7 +31,6 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionFailedEventAttributes};
 use bristlecone_proto::temporal::api::workflowservice::v1::TerminateWorkflowExecutionRequest;
 use bristlecone_storage::state::BatchBuilder;
-use prost::Message;
 
 use super::{Reconciliation, Result, outbox, outbox_key, slot_of};
 use crate::recovery::report::Problem;

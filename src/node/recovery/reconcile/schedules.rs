@@ -2,12 +2,12 @@
 
 use bristlecone_engine::loader;
 use bristlecone_machine::time::nanos;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, ScheduledWatch};
 use bristlecone_proto::record::ScheduleHead;
 use bristlecone_storage::state::keys::{EntityRow, Key};
 use bytes::Bytes;
-use prost::Message;
 
 use super::{Reconciliation, Result, slot_of};
 use crate::recovery::report::Problem;

@@ -20,9 +20,9 @@ use bristlecone_proto::entity::{CancelExternal, EntityId, RunRef, SignalExternal
 use bristlecone_proto::temporal::api::common::v1::Payloads;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::{Message, Source};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::{Direction, Read, keys};
-use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{MARGIN_NANOS, Reconciliation, Result, slot_of};
@@ -235,7 +235,7 @@ impl Reconciliation<'_> {
             &keys::history_from(slot_of(id), &run.id, first_event_id),
             Direction::Forward,
             &mut |_, batch| {
-                decoded = history.merge(batch);
+                decoded = history.merge_from(batch.reader());
                 if decoded.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             },
         )?;

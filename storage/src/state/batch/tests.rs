@@ -1,6 +1,7 @@
 //! Tests of the batch encoding: round trips, concatenation and malformed input.
 
 use proptest::prelude::*;
+use prost::Message;
 
 use super::*;
 
@@ -145,7 +146,7 @@ fn rows_are_encoded_in_place() {
     let state = GroupState { cursor: Some(Cursor { number: 7, ..Cursor::default() }), ..GroupState::default() };
     let key = Key::Group { group: 9, row: GroupRow::State };
     let mut batch = BatchBuilder::new();
-    batch.put_row(GROUP_SLOT, &key, &state);
+    batch.put_zeroed(GROUP_SLOT, &key, state.encoded_len()).copy_from_slice(&state.encode_to_vec());
     batch.delete_row(GROUP_SLOT, &key);
     let batch = batch.finish().expect("the batch is well-formed");
     let expected =

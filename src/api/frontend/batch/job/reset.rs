@@ -2,6 +2,7 @@
 
 use crate::frontend::{Call, Frontend, entity_id, workflow_service as api};
 use bristlecone_machine::time;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::HistoryHead;
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationReset;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -9,7 +10,6 @@ use bristlecone_proto::temporal::api::common::v1::reset_options::Target;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, ResetType};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
-use prost::Message;
 
 use super::operate::OperationError;
 

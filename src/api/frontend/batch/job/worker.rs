@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::frontend::batch::progress::{json, payloads};
 use crate::frontend::{Call, Frontend, entity_id, workflow_service as api};
 use bristlecone_base::in_flight::InFlight;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure};
@@ -21,7 +22,6 @@ use bristlecone_storage::runtime::Tasks;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -41,26 +41,33 @@ const JOBS_MAX: usize = 16;
 
 /// Starts a worker for each namespace id from `offered`, unless one is running. Runs until the channel closes. Each
 /// worker is tracked in `workers`, and exits soon after the node begins to drain.
-pub async fn work(frontend: Frontend, tasks: Tasks, mut offered: mpsc::Receiver<String>, workers: InFlight) {
-    let served: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-    while let Some(namespace_id) = offered.recv().await {
-        if !served.lock().insert(namespace_id.clone()) {
-            continue;
-        }
-        let (frontend, served) = (frontend.clone(), Arc::clone(&served));
-        let working = workers.begin();
-        tasks.spawn(async move {
-            let _working = working;
-            let name = frontend.meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
-            if let Some(name) = name {
-                let worker = Worker { frontend: &frontend, namespace: &name };
-                // A job that panics is retried on another node, so it must not crash this one. The panic hook logs it.
-                drop(std::panic::AssertUnwindSafe(worker.work()).catch_unwind().await);
+pub fn work(
+    frontend: Frontend,
+    tasks: Tasks,
+    mut offered: mpsc::Receiver<String>,
+    workers: InFlight,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let served: Arc<Mutex<BTreeSet<String>>> = Arc::default();
+        while let Some(namespace_id) = offered.recv().await {
+            if !served.lock().insert(namespace_id.clone()) {
+                continue;
             }
-            // Tasks that were offered while the worker was exiting will be offered again.
-            served.lock().remove(&namespace_id);
-        });
-    }
+            let (frontend, served) = (frontend.clone(), Arc::clone(&served));
+            let working = workers.begin();
+            tasks.spawn(async move {
+                let _working = working;
+                let name = frontend.meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
+                if let Some(name) = name {
+                    let worker = Worker { frontend: &frontend, namespace: &name };
+                    // A job that panics is retried on another node, so it must not crash this one. The panic hook logs it.
+                    drop(std::panic::AssertUnwindSafe(worker.work()).catch_unwind().await);
+                }
+                // Tasks that were offered while the worker was exiting will be offered again.
+                served.lock().remove(&namespace_id);
+            });
+        }
+    })
 }
 
 /// The worker of one namespace.

@@ -3,9 +3,9 @@
 use bristlecone_machine::input::{Class, Properties};
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_machine::{Row, Step, Usage};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Input;
 use bristlecone_proto::entity::input::Kind;
-use prost::Message;
 
 use crate::shard::quotas::Work;
 

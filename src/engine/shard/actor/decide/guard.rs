@@ -8,6 +8,7 @@ use bristlecone_machine::input::{Class, Properties};
 use bristlecone_machine::{Entity, Run, Step, StepContext, reply};
 use bristlecone_proto::entity::Input;
 use bristlecone_proto::entity::input::Kind;
+use bristlecone_storage::planted::IS_TEST_BUILD;
 use bristlecone_storage::runtime::panic_message;
 
 use super::growth;
@@ -25,7 +26,7 @@ const FAILURES_MAX: u32 = 2;
 const CHECK_ONE_IN: usize = 64;
 /// A large entity is checked less often, so that the average step checks at most this many rows.
 const CHECKED_ROWS_PER_STEP: usize = 2;
-/// With debug assertions, every step of an entity with at most this many rows is checked.
+/// In the quick build, every step of an entity with at most this many rows is checked.
 const ALWAYS_CHECKED_ROWS: usize = 256;
 
 impl Actor {
@@ -135,5 +136,5 @@ fn is_sampled(entity: &Entity, seed: u128) -> bool {
     let rows_of = |run: &Run| run.due.len().max(run.activities.len()) + run.children.len() + run.signal_requests.len();
     let rows = entity.runs.values().map(|run| rows_of(run)).sum::<usize>() + entity.sends.len();
     let one_in = CHECK_ONE_IN.max(rows / CHECKED_ROWS_PER_STEP);
-    seed.is_multiple_of(one_in as u128) || (cfg!(debug_assertions) && rows <= ALWAYS_CHECKED_ROWS)
+    seed.is_multiple_of(one_in as u128) || (IS_TEST_BUILD && rows <= ALWAYS_CHECKED_ROWS)
 }

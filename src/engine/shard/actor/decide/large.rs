@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bristlecone_machine::entity::cold;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::Reset;
 use bristlecone_proto::temporal::api::history::v1::History;
-use prost::Message;
 
 use crate::shard::EntityKey;
 use crate::shard::actor::Actor;

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::time::timestamp;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
 use bristlecone_proto::entity::{CompleteNexusOperation, NexusCallResult, NexusOutcome};
@@ -26,7 +27,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelNexusOperationExecutionRequest, SignalWithStartWorkflowExecutionRequest,
     StartNexusOperationExecutionRequest, TerminateNexusOperationExecutionRequest,
 };
-use prost::Message;
 
 use super::clients::links;
 use super::{Commands, Line, duration, entity_of, payload};

@@ -40,7 +40,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedRequest, RespondWorkflowTaskFailedRequest,
     respond_workflow_task_completed_request::Capabilities,
 };
-use prost::{Message as _, Name};
+use bristlecone_proto::{Message as _, Name};
 use prost_types::Any;
 
 use super::clients::{priority, retry_policy, reuse};

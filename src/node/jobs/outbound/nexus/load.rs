@@ -6,6 +6,7 @@ use bristlecone_engine::loader::{self, LoadError, report_undecodable};
 use bristlecone_engine::shard::history::find_event;
 use bristlecone_machine::entity::calls::{CallKey, CallKind};
 use bristlecone_machine::nexus::standalone;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::EventPage;
 use bristlecone_proto::record::NexusOperation;
@@ -13,7 +14,6 @@ use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::state::Read;
 use bristlecone_storage::state::keys::{Key, RunRow, Slot};
-use prost::Message;
 
 /// Memory that an attempt needs in addition to its payloads, in bytes.
 const ATTEMPT_BYTES: usize = 16 << 10;

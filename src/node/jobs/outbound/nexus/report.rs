@@ -3,12 +3,12 @@
 use bristlecone_engine::nexus::{CallError, HandlerError, Reply, link};
 use bristlecone_machine::Limits;
 use bristlecone_machine::nexus::call_error;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::NexusOutcome;
 use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
 use bristlecone_proto::temporal::api::common::v1::{Link, Payload};
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
-use prost::Message;
 
 use super::super::http::HttpError;
 

@@ -5,7 +5,6 @@ use bristlecone_base::proto_json;
 use bristlecone_engine::nexus::payload;
 use bristlecone_machine::nexus::system::decode_input;
 use bristlecone_machine::reply::{self, code};
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{Reference, RequestIdReference};
 use bristlecone_proto::temporal::api::common::v1::{Link, link};
@@ -13,7 +12,7 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionResponse as Response;
-use prost::Name;
+use bristlecone_proto::{EntityKind, Name};
 use tokio::time::Instant;
 
 use super::{Call, Loaded, Report, link_to_caller};

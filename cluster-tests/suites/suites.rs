@@ -1,0 +1,250 @@
+//! Each test here runs a Python suite or a static check, so that they share one queue with the Rust tests.
+//!
+//! A module is a part of `scripts/test`, whose help shows the last line of its comment. Python tests declare their tier
+//! with markers (`cluster-tests/pytest.ini`), and a suite has a test here for each tier.
+
+use std::env;
+use std::process::Command;
+
+use bristlecone_tier::tier;
+
+/// workers of the Python SDK on three nodes
+mod python {
+    use super::*;
+
+    #[tier(ci, in_memory, slow, needs(python_packages, temporal_cli))]
+    fn ci() {
+        run(&mut pytest("python", "sdk/python", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(python_packages, temporal_cli))]
+    fn long() {
+        run(&mut pytest("python", "sdk/python", "long"));
+    }
+}
+
+/// workers of the Go SDK, and the SDK benchmark
+mod go {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(go_sdk, python_sdk))]
+    fn ci() {
+        run(&mut pytest("go", "programs/test_go.py", "ci"));
+    }
+}
+
+/// the TypeScript example
+mod typescript {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(python_sdk, typescript_sdk))]
+    fn ci() {
+        run(&mut pytest("typescript", "programs/test_typescript.py", "ci"));
+    }
+
+    #[tier(long, in_memory, no_rotation, needs(python_sdk, typescript_sdk))]
+    fn long() {
+        run(&mut pytest("typescript", "programs/test_typescript.py", "long"));
+    }
+}
+
+/// the Java example
+mod java {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(java_sdk, python_sdk))]
+    fn ci() {
+        run(&mut pytest("java", "programs/test_java.py", "ci"));
+    }
+
+    #[tier(long, in_memory, no_rotation, needs(java_sdk, python_sdk))]
+    fn long() {
+        run(&mut pytest("java", "programs/test_java.py", "long"));
+    }
+}
+
+/// workers of the Rust SDK
+mod rust {
+    use super::*;
+
+    #[tier(long, in_memory, no_rotation, needs(python_sdk, rust_sdk))]
+    fn long() {
+        run(&mut pytest("rust", "programs/test_rust.py", "long"));
+    }
+}
+
+/// SDKs and the temporal CLI over TLS, with an API key, a client certificate and a JWT
+mod security {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(go_sdk, oidc_provider, python_sdk, temporal_cli))]
+    fn ci() {
+        run(&mut pytest("security", "programs/test_security.py", "ci"));
+    }
+}
+
+/// the commands of scripts/cluster, and the README's failover demo
+mod readme {
+    use super::*;
+
+    #[tier(ci, in_memory, slow, needs(python_sdk))]
+    fn ci() {
+        run(&mut pytest("readme", "programs/test_cluster_script.py", "ci"));
+    }
+}
+
+/// the same calls to Bristlecone and to Temporal
+mod differential {
+    use super::*;
+
+    #[tier(ci, in_memory, slow, needs(python_packages, temporal_cli))]
+    fn ci() {
+        run(&mut pytest("differential", "differential", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(newer_temporal, python_packages, temporal_cli))]
+    fn newer_temporal() {
+        run(with_newer_temporal(&mut pytest("differential", "differential", "ci,long")));
+    }
+}
+
+/// moves namespaces from a real Temporal and back, also under Go and Python applications
+mod migration {
+    use super::*;
+
+    #[tier(ci, in_memory, slow, needs(go_sdk, python_packages, temporal_cli))]
+    fn ci() {
+        run(&mut pytest("migration", "migration", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(go_sdk, python_packages, temporal_cli))]
+    fn long() {
+        run(&mut pytest("migration", "migration", "long"));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(go_sdk, newer_temporal, postgres, python_packages, temporal_cli))]
+    fn newer_temporal() {
+        run(with_newer_temporal(&mut pytest("migration", "migration", "ci,long")));
+    }
+}
+
+/// the web console and Temporal's Web UI in headless Chromium
+mod console {
+    use super::*;
+
+    #[tier(ci, in_memory, slow, needs(chromium, oidc_provider, python_packages))]
+    fn ci() {
+        run(&mut pytest("console", "console", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(chromium, oidc_provider, python_packages, web_ui))]
+    fn long() {
+        run(&mut pytest("console", "console", "long"));
+    }
+}
+
+/// metrics, the dashboard and the alerts in a real Prometheus; traces in a real OTLP receiver
+mod monitoring {
+    use super::*;
+
+    #[tier(ci, in_memory, slow, needs(prometheus, python_packages))]
+    fn ci() {
+        run(&mut pytest("monitoring", "monitoring", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(prometheus, python_packages))]
+    fn long() {
+        run(&mut pytest("monitoring", "monitoring", "long"));
+    }
+}
+
+/// the Helm chart, also on real kubelets; the packages, image, compose file and systemd unit
+mod deploy {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(helm, openssl, python_packages, temporal_cli))]
+    fn ci() {
+        run(&mut pytest("deploy", "deploy", "ci"));
+    }
+
+    #[tier(
+        long,
+        alone,
+        in_memory,
+        slow,
+        no_rotation,
+        needs(debian_root, kubelet, packaging_tools, python_packages, release_build, root, temporal_cli, web_ui)
+    )]
+    fn long() {
+        // In a process namespace, so that nothing outlives pytest.
+        let pytest = pytest("deploy", "deploy", "long");
+        let mut command = in_repository("unshare");
+        command.args(["--pid", "--kill-child", "--mount-proc"]).arg(pytest.get_program()).args(pytest.get_args());
+        command.envs(pytest.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        run(command.env("BRISTLECONE_BIN", variable("BRISTLECONE_RELEASE_BIN")));
+    }
+}
+
+/// formatting, lints of all languages, the book, the dependency policy, the size of the code, API docs
+mod check {
+    use super::*;
+
+    #[tier(ci, background, needs(linters, python_packages, tsc))]
+    fn sources() {
+        run(in_repository("scripts/check").arg("sources"));
+    }
+
+    #[tier(ci, background)]
+    fn code_size() {
+        run(in_repository("scripts/check").arg("code-size"));
+    }
+
+    #[tier(ci, background, slow)]
+    fn clippy() {
+        run(in_repository("scripts/check").arg("clippy"));
+    }
+
+    #[tier(long, background, no_rotation)]
+    fn api_docs() {
+        run(in_repository("scripts/check").arg("api-docs"));
+    }
+}
+
+/// Returns a command that runs the tests of `tiers` in `path`, which is relative to `cluster-tests`.
+fn pytest(part: &str, path: &str, tiers: &str) -> Command {
+    let mut command = in_repository(&variable("BRISTLECONE_PYTHON"));
+    command.args(["-u", "-m", "harness", "-v", "--durations=10"]).arg(format!("cluster-tests/{path}"));
+    command.env("PYTHONPATH", "cluster-tests").env("BRISTLECONE_TIERS", tiers);
+    // The arguments of `scripts/test`, such as `python/test_search`.
+    let parts = variable("BRISTLECONE_TEST_PARTS");
+    if let Some(filter) = parts.split(' ').find_map(|argument| argument.strip_prefix(part)?.strip_prefix('/')) {
+        command.args(["-k", filter]);
+    }
+    command
+}
+
+fn with_newer_temporal(command: &mut Command) -> &mut Command {
+    command.env("BRISTLECONE_TEMPORAL_SERVER", variable("BRISTLECONE_NEWER_TEMPORAL"))
+}
+
+fn in_repository(program: &str) -> Command {
+    env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).expect("the repository exists");
+    Command::new(program)
+}
+
+/// Runs `command` with its own temporary directory, which is often in memory and must not be left behind.
+fn run(command: &mut Command) {
+    let scratch = tempfile::tempdir().expect("create a temporary directory");
+    // Cargo would take the variables that describe this package for settings of its own builds.
+    for (name, _) in
+        env::vars().filter(|(name, _)| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
+    {
+        command.env_remove(name);
+    }
+    let status = command.env("TMPDIR", scratch.path()).status().expect("start the command");
+    assert!(status.success(), "{:?} ended with {status}", command.get_args());
+}
+
+fn variable(name: &str) -> String {
+    env::var(name).unwrap_or_else(|_| panic!("{name} is not set: run this test with scripts/test"))
+}
