@@ -1,4 +1,4 @@
-# Shared by all scripts: paths, installation of build and test tools, and control of local nodes.
+# Shared by all scripts: paths, builds and their tools, and control of the nodes of scripts/cluster.
 # shellcheck shell=bash
 
 set -euo pipefail
@@ -8,9 +8,8 @@ target=${CARGO_TARGET_DIR:-$root/target}
 # Tools are installed under the target directory, so `cargo clean` removes them.
 tools=$target/tools
 # Its development server is Temporal 1.31, the reference of the differential test.
+# shellcheck disable=SC2034 # used by the scripts that source this file
 temporal_cli=temporalio-cli=1.7.0
-# The newer release with which the long form of the differential test compares too.
-temporal_server=v1.32.1
 # The Rust SDK's tests are a workspace of their own.
 # shellcheck disable=SC2034 # used by the scripts that source this file
 rust_sdk_manifest=$root/cluster-tests/sdk/rust/Cargo.toml
@@ -33,7 +32,8 @@ has() { command -v "$1" >/dev/null 2>&1; }
 install_packages() {
   if has apt-get && [ "$(id -u)" = 0 ]; then
     say "installing $*"
-    apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 install -y -qq "$@" >/dev/null
+    apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 \
+      install -y -qq --no-install-recommends "$@" >/dev/null
   else
     return 1
   fi
@@ -107,11 +107,29 @@ rocksdb_flags=(-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w -incl
   -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
   -DROCKSDB_RANGESYNC_PRESENT)
 
+# Selects conda-forge's build of the RocksDB version that the crate bundles. Fails if there is none, or no micromamba.
+# The library needs the newer libstdc++ beside it, so programs are linked with its directory as their rpath.
+need_prebuilt_rocksdb() {
+  local version prefix
+  version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/^version = ".*+\(.*\)"$/\1/p;}' "$root/Cargo.lock")
+  prefix=$tools/conda/rocksdb-$version
+  if [ ! -e "$prefix/installed" ]; then
+    # A later success would make cargo link everything again, so a failure is remembered.
+    has micromamba && [ ! -e "$prefix.failed" ] || return 1
+    say "installing RocksDB $version"
+    # The other variant would bring a second jemalloc.
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "rocksdb=$version=*default" >/dev/null ||
+      { mkdir -p "$tools/conda" && touch "$prefix.failed" && return 1; }
+    touch "$prefix/installed"
+  fi
+  export ROCKSDB_LIB_DIR=$prefix/lib BRISTLECONE_RPATH=$prefix/lib
+}
+
 # RocksDB has 340 C++ files, and most of their compile time goes to shared headers. A unity build in eight pieces takes
 # a sixth of the time, and is shared by all cargo profiles. If it fails, or the user has set flags, cargo compiles
 # RocksDB file by file.
-need_rocksdb() {
-  [ "$(uname)" = Linux ] && [ -z "${ROCKSDB_LIB_DIR:-}${ROCKSDB_COMPILE:-}${RUSTFLAGS:-}${CXXFLAGS:-}" ] || return 0
+need_static_rocksdb() {
+  [ -z "${RUSTFLAGS:-}${CXXFLAGS:-}" ] || return 0
   local source key out
   source=$(source_of librocksdb-sys)
   [ -n "$source" ] || return 0
@@ -139,136 +157,51 @@ compile_rocksdb() {
     ar crs "$out/pieces/lib.a" "$out"/pieces/*.o && mv "$out/pieces/lib.a" "$out/librocksdb.a" && rm -rf "$out/pieces"
 }
 
-# Installs everything that a build needs.
+# Installs everything that a build needs. With the argument `release`, RocksDB is compiled from its source and linked
+# statically, so that the binary can be copied to other machines.
 need_build_tools() {
   need_rust
   need_cxx
   need_libclang
-  need_rocksdb
+  # What an earlier call has chosen is not the user's setting.
+  if [[ ${ROCKSDB_LIB_DIR:-} = "$tools"/* ]]; then unset ROCKSDB_LIB_DIR ROCKSDB_STATIC BRISTLECONE_RPATH; fi
+  if [ "$(uname)" = Linux ] && [ -z "${ROCKSDB_LIB_DIR:-}${ROCKSDB_COMPILE:-}" ]; then
+    { [ "${1:-}" != release ] && need_prebuilt_rocksdb; } || need_static_rocksdb
+  fi
+  # Otherwise jemalloc's makefile generates debug information, which cargo strips.
+  export EXTRA_CFLAGS=${EXTRA_CFLAGS:--g0}
+  if [ "${RUSTC_WRAPPER:-}" != "$root/scripts/rustc-wrapper" ]; then
+    export BRISTLECONE_RUSTC_WRAPPER=${RUSTC_WRAPPER:-} RUSTC_WRAPPER=$root/scripts/rustc-wrapper
+  fi
 }
 
-# need_virtualenv DIR REQUIREMENTS: creates a virtualenv, unless it holds these requirements already.
+# need_virtualenv DIR REQUIREMENTS: creates a virtualenv if there is none, and adds these requirements to it.
 need_virtualenv() {
-  local venv=$1 requirements=$2
-  cmp -s "$requirements" "$venv/requirements.txt" && return
-  rm -rf "$venv"
-  python3 -m venv "$venv" || { install_packages python3-venv && python3 -m venv "$venv"; }
-  "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$requirements" || return
-  cp "$requirements" "$venv/requirements.txt"
+  local venv=$1 requirements=$2 installed
+  installed=$venv/installed-$(cksum <"$requirements" | cut -d ' ' -f 1)
+  [ ! -e "$installed" ] || return 0
+  [ -x "$venv/bin/pip" ] || python3 -m venv "$venv" ||
+    { install_packages python3-venv && python3 -m venv "$venv"; } || return
+  "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile -r "$requirements" && touch "$installed"
 }
 
-# Installs the Python SDK in a virtualenv, and exports its interpreter as BRISTLECONE_PYTHON.
+# Installs the Python SDK and pytest in a virtualenv, and exports its interpreter as BRISTLECONE_PYTHON.
 need_python_sdk() {
-  local venv=$tools/python
-  need_virtualenv "$venv" "$root/cluster-tests/sdk/python/requirements.txt"
+  has python3 && need_virtualenv "$tools/python" "$root/cluster-tests/harness/requirements.txt" || return
   # The SDK's sandbox re-imports modules for every workflow. Caching their bytecode halves the test time.
   unset PYTHONDONTWRITEBYTECODE
-  export PYTHONPYCACHEPREFIX=$tools/pycache BRISTLECONE_PYTHON=$venv/bin/python
+  export PYTHONPYCACHEPREFIX=$tools/pycache BRISTLECONE_PYTHON=$tools/python/bin/python
 }
 
 # Builds the programs in cluster-tests/sdk/go and docs/examples/go, and exports their directory as
 # BRISTLECONE_GO_PROGRAMS.
-need_go_programs() {
+need_go_sdk() {
+  has go || return
   export BRISTLECONE_GO_PROGRAMS=$tools/go
   local source=$root/cluster-tests/sdk/go main
   for main in "$source"/*/main.go "$source/bench/temporal/main.go" "$root/docs/examples/go/main.go"; do
-    go build -C "${main%/*}" -buildvcs=false -ldflags='-s -w' -o "$tools/go/"
+    go build -C "${main%/*}" -buildvcs=false -ldflags='-s -w' -o "$tools/go/" || return
   done
-}
-
-# Installs the SDKs that the Rust tests run. A test whose SDK is missing reports itself as skipped.
-need_sdk_programs() {
-  if has python3; then need_python_sdk; fi
-  if has go; then need_go_programs; fi
-}
-
-# A test that lacks it reports itself as skipped.
-need_haproxy() { has haproxy || install_packages haproxy || true; }
-
-# Builds the release server and sets $bristlecone to its path. BRISTLECONE_BIN selects an existing binary instead.
-build_bristlecone() {
-  if [ -n "${BRISTLECONE_BIN:-}" ]; then
-    bristlecone=$BRISTLECONE_BIN
-    return
-  fi
-  need_build_tools
-  [ -x "$target/release/bristlecone" ] || say "building the server (10 to 25 minutes on two cores, the first time)"
-  # Only this package: with --workspace, the simulation's features would be enabled in the server.
-  (cd "$root" && cargo build --release --package bristlecone --bin bristlecone)
-  bristlecone=$target/release/bristlecone
-}
-
-# The version from which the rolling upgrade test starts. It must have a lower feature level than this one.
-previous_commit=90074b20838af8633578c79372d94751c04ecfda
-
-# Builds the previous version, once, and exports its path as BRISTLECONE_PREVIOUS_BIN, unless that is set already. In a
-# clone that lacks the commit the variable stays unset, and the test reports itself as skipped.
-build_previous_bristlecone() {
-  [ -z "${BRISTLECONE_PREVIOUS_BIN:-}" ] || return 0
-  git -C "$root" cat-file -e "$previous_commit" 2>/dev/null || return 0
-  local dir=$tools/previous-$previous_commit
-  if [ ! -x "$dir/bristlecone" ]; then
-    say "building the previous version (10 to 25 minutes on two cores)"
-    need_build_tools
-    rm -rf "$dir/source"
-    git -C "$root" worktree add --quiet --force --detach "$dir/source" "$previous_commit"
-    (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --release --package bristlecone --bin bristlecone)
-    mv "$dir/target/release/bristlecone" "$dir/bristlecone"
-    git -C "$root" worktree remove --force "$dir/source"
-    rm -rf "$dir/target"
-  fi
-  export BRISTLECONE_PREVIOUS_BIN=$dir/bristlecone
-}
-
-# Lists the name and path of each test binary, one per line. Written by build_tests.
-test_programs=$target/test-programs
-
-# Builds the tests and binaries that the arguments select for cargo. Always names the whole workspace, because selecting
-# packages changes the features of dependencies and recompiles them.
-build_tests() {
-  local list=$test_programs.$BASHPID
-  (
-    cd "$root" || exit
-    export BRISTLECONE_RUSTC_WRAPPER=${RUSTC_WRAPPER:-} RUSTC_WRAPPER=$root/scripts/rustc-wrapper
-    cargo build --workspace --message-format json-render-diagnostics "$@"
-  ) | sed -nE 's|.*"profile":\{[^}]*"test":true.*"executable":"([^"]*/([^/"]*)-[0-9a-f]+)".*|\2 \1|p' >"$list"
-  mv "$list" "$test_programs"
-}
-
-test_program() {
-  sed -n "s/^$1 //p" "$test_programs" | grep . || die "there is no test program $1"
-}
-
-has_network_namespaces() { has unshare && has ip && unshare --net --mount true 2>/dev/null; }
-
-# Runs a command in a new network namespace, if permitted. Otherwise, after a test deletes its virtual network, pending
-# packets would leak to the machine's default route. The mount namespace keeps concurrent tests from holding each
-# other's disks open.
-without_network() {
-  if has_network_namespaces; then
-    unshare --net --mount bash -c 'ip link set lo up && exec "$@"' bash "$@"
-  else
-    "$@"
-  fi
-}
-
-# Installs the tools that the fault tests use. A test whose tool is missing reports itself as skipped.
-need_fault_tools() {
-  { has ip && has tc && has mkfs.ext4; } || install_packages iproute2 e2fsprogs || true
-  need_sdk_programs
-}
-
-# Puts the object store servers on the PATH. A test whose server is missing reports itself as skipped.
-need_object_stores() {
-  # Version 4.18 accepts no writes for its first 15 s.
-  need_conda_program weed seaweedfs=4.09 || true
-  local source=$root/cluster-tests/azurite work=$tools/azurite
-  if has npm && ! cmp -s "$source/package-lock.json" "$work/installed"; then
-    say "installing azurite"
-    mkdir -p "$work" && cp "$source"/package*.json "$work"
-    (cd "$work" && npm ci --silent --no-audit --no-fund --ignore-scripts && cp package-lock.json installed) || true
-  fi
-  export PATH=$PATH:$work/node_modules/.bin
 }
 
 # Installs what scripts/deploy/release needs to write the given parts. Fails if a tool is not available.
@@ -278,70 +211,43 @@ need_release_tools() {
     case $part in
       wheel) need_virtualenv "$tools/hatchling" "$root/scripts/deploy/python/requirements.txt" ;;
       deb) has dpkg-deb ;;
-      image) has buildah || install_packages --no-install-recommends buildah ca-certificates ;;
+      image) has buildah || install_packages buildah ca-certificates ;;
       chart) need_conda_program helm kubernetes-helm ;;
       sbom) need_conda_program syft syft ;;
     esac || return 1
   done
 }
 
-# Installs the tools that the tests of scripts/deploy use. Fails if one is not available.
-need_deploy_tools() {
-  need_release_tools wheel deb image chart sbom &&
-    need_conda_program etcd etcd &&
-    need_conda_program kube-apiserver kubernetes-server=1.34 &&
-    need_conda_program coredns coredns &&
-    { has containerd || install_packages --no-install-recommends containerd runc; } &&
-    { { has nft && [ -d /usr/lib/cni ]; } || install_packages nftables containernetworking-plugins; } &&
-    need_conda_program kubectl kubernetes-client &&
-    need_conda_program docker-compose docker-compose &&
-    need_conda_program temporal "$temporal_cli" &&
-    { { has openssl && has systemd-analyze; } || install_packages --no-install-recommends openssl systemd; }
+# ---------------------------------------------------------------- building
+
+# Cargo's arguments for the quick build. Selecting single packages would change the features of their dependencies, and
+# compile those again.
+quick_build=(--workspace --no-default-features)
+# The features that the test programs of the second and third tiers require.
+# shellcheck disable=SC2034 # used by the scripts that source this file
+later_tiers='bristlecone-cluster-tests/processes,bristlecone-suites/suites'
+
+# build_server quick|release: builds the server, and sets $bristlecone to its path. BRISTLECONE_BIN selects an
+# existing binary instead.
+build_server() {
+  bristlecone=${BRISTLECONE_BIN:-$(server_path "$1")}
+  [ -n "${BRISTLECONE_BIN:-}" ] || ("build_$1" --bin bristlecone)
 }
 
-# Creates a minimal Debian with Python and no compiler, and exports its directory as BRISTLECONE_DEBIAN_ROOT. Its
-# /wheels has the Python SDK, because the tests have no network.
-need_debian_root() {
-  export BRISTLECONE_DEBIAN_ROOT=$tools/debian
-  local dir=$BRISTLECONE_DEBIAN_ROOT
-  [ ! -d "$dir" ] || return 0
-  has debootstrap || install_packages debootstrap
-  say "creating a Debian root"
-  rm -rf "$dir.new"
-  # In a mount namespace, so that an interruption leaves nothing mounted.
-  unshare --mount debootstrap --variant=minbase --include=ca-certificates,python3-venv trixie "$dir.new" >/dev/null
-  rm "$dir.new"/var/cache/apt/archives/*.deb
-  "$BRISTLECONE_PYTHON" -m pip download --quiet --disable-pip-version-check --dest "$dir.new/wheels" \
-    --only-binary :all: --python-version "$(chroot "$dir.new" py3versions --default --version)" \
-    "$(grep ^temporalio "$root/cluster-tests/sdk/python/requirements.txt")"
-  mv "$dir.new" "$dir"
+server_path() { if [ "$1" = quick ]; then echo "$target/debug/bristlecone"; else echo "$target/$1/bristlecone"; fi; }
+
+# The next two functions take cargo's arguments that select targets.
+build_quick() {
+  need_build_tools
+  [ -x "$(server_path quick)" ] || say "making the quick build (about eight minutes on two cores, the first time)"
+  (cd "$root" && cargo build "${quick_build[@]}" "$@")
 }
 
-# Builds the server of Temporal's Web UI in the chart's version, and exports its directory as BRISTLECONE_WEB_UI.
-need_web_ui() {
-  local module=github.com/temporalio/ui-server/v2 version
-  version=v$(sed -n 's/^    tag: //p' "$root/scripts/deploy/helm/bristlecone/values.yaml")
-  export BRISTLECONE_WEB_UI=$tools/web-ui-$version
-  [ ! -e "$BRISTLECONE_WEB_UI/config/docker.yaml" ] || return 0
-  say "building the Web UI"
-  CGO_ENABLED=0 GOBIN=$BRISTLECONE_WEB_UI go install "$module/cmd/server@$version"
-  install -D -m 644 -t "$BRISTLECONE_WEB_UI/config" "$(go env GOMODCACHE)/$module@$version/config/docker.yaml"
-}
-
-# Builds the server of Temporal's newer release, once, and sets $newer_temporal to its path.
-need_newer_temporal() {
-  newer_temporal=$tools/temporal-$temporal_server/server
-  [ ! -x "$newer_temporal" ] || return 0
-  say "building Temporal $temporal_server (about six minutes on two cores)"
-  CGO_ENABLED=0 GOBIN=${newer_temporal%/*} go install "go.temporal.io/server/cmd/server@$temporal_server"
-}
-
-# Puts PostgreSQL on the PATH, and the newer release's schema tool next to its server. Fails without PostgreSQL.
-need_postgres() {
-  need_conda_program postgres postgresql || return
-  need_newer_temporal
-  [ -x "${newer_temporal%/*}/sql" ] ||
-    CGO_ENABLED=0 GOBIN=${newer_temporal%/*} go install "go.temporal.io/server/cmd/tools/sql@$temporal_server"
+build_release() {
+  need_build_tools release
+  [ -x "$(server_path release)" ] || say "making the release build (about 20 minutes on two cores, the first time)"
+  # Only this package: with --workspace, the simulation's features would be enabled in the server.
+  (cd "$root" && cargo build --release --package bristlecone "$@")
 }
 
 # ---------------------------------------------------------------- nodes

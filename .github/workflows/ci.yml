@@ -21,14 +21,15 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The long form is divided, because a job may take at most six hours.
-        arguments: >-
-          ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '["", "clippy deploy soak"]' || '[
-          "--full sim", "--full faults", "--full cluster restarts upgrade soak",
-          "--full unit tidy fuzz check clippy api-fuzz differential python go typescript java rust security",
-          "--full deploy console monitoring"]') }}
+        # The long form is divided, because a job may take at most six hours. Together, the shards have every test.
+        command: >-
+          ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name)
+          && '["scripts/test && scripts/test --ci"]' || '[
+          "scripts/test --full --shard 1/8", "scripts/test --full --shard 2/8", "scripts/test --full --shard 3/8",
+          "scripts/test --full --shard 4/8", "scripts/test --full --shard 5/8", "scripts/test --full --shard 6/8",
+          "scripts/test --full --shard 7/8", "scripts/test --full --shard 8/8"]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ matrix.arguments && 360 || 90 }}
+    timeout-minutes: ${{ contains(matrix.command, '--full') && 360 || 90 }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -43,12 +44,11 @@ jobs:
       # The fault tests need root for network namespaces and loop devices. Those that throttle need version 1
       # control groups, which these machines lack, so they are listed as skipped.
       - name: Run the tests
-        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CARGO_INCREMENTAL=0 scripts/test ${{ matrix.arguments }}
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" bash -c "${{ matrix.command }}"
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
           name: test-logs-${{ strategy.job-index }}
-          # Test names contain colons, which artifacts do not allow, so only the logs of whole parts are kept.
           path: target/test-logs/*.log
 
   advisories:

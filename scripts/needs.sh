@@ -1,0 +1,183 @@
+# One function for each word that a test can list in `needs(…)`; see cluster-tests/tier. It installs what is missing,
+# and fails if this machine cannot meet the need. Callers test its status, so `set -e` does not apply in it.
+# shellcheck shell=bash source-path=SCRIPTDIR
+
+. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+
+# The newer release of Temporal, with which the long tier compares too.
+temporal_server=v1.32.1
+# The version from which the rolling upgrade test starts. It must have a lower feature level than this one.
+previous_commit=90074b20838af8633578c79372d94751c04ecfda
+
+# need_program PROGRAM [PACKAGE…]: installs the Debian packages, by default that of the same name, if it is missing.
+need_program() {
+  local program=$1
+  [ $# = 1 ] || shift
+  has "$program" || install_packages "$@"
+}
+
+# need_npm_project SOURCE NAME [COMMAND…]: installs a copy of the project as $tools/NAME, and runs COMMAND there.
+need_npm_project() {
+  local source=$root/$1 work=$tools/$2 version install=install
+  has npm || return
+  version=$(find "$source" -name node_modules -prune -o -type f -exec cat {} + | cksum)
+  [ "$(cat "$work/installed" 2>/dev/null)" != "$version" ] || return 0
+  say "installing $1"
+  [ ! -e "$source/package-lock.json" ] || install=ci
+  mkdir -p "$work" && cp -r "$source/." "$work" &&
+    (cd "$work" && npm "$install" --silent --no-audit --no-fund --ignore-scripts && "${@:3}") &&
+    echo "$version" >"$work/installed"
+}
+
+# ---------------------------------------------------------------- the kernel and permissions
+
+has_network_namespaces() { has unshare && has ip && unshare --net --mount true 2>/dev/null; }
+
+need_root() {
+  [ "$(id -u)" = 0 ] && need_program ip iproute2 && need_program mkfs.ext4 e2fsprogs && has nsenter &&
+    has_network_namespaces && losetup --find >/dev/null
+}
+
+need_cgroups() {
+  local controller
+  for controller in cpu blkio memory; do
+    mkdir "/sys/fs/cgroup/$controller/bristlecone-probe-$$" 2>/dev/null || return
+    rmdir "/sys/fs/cgroup/$controller/bristlecone-probe-$$"
+  done
+}
+
+need_file_permissions() {
+  local dropped=-dac_override,-dac_read_search
+  [ "$(id -u)" != 0 ] || setpriv --bounding-set "$dropped" --inh-caps "$dropped" true
+}
+
+need_ipv6() { grep -qs ' lo$' /proc/net/if_inet6; }
+need_tc() { need_root && unshare --net tc qdisc add dev lo root tbf rate 1mbit burst 64kb latency 300ms; }
+need_tun() { need_root && unshare --net ip tuntap add dev probe mode tun; }
+
+# ---------------------------------------------------------------- programs
+
+need_haproxy() { need_program haproxy; }
+need_openssl() { need_program openssl; }
+need_python3() { has python3; }
+need_strace() { need_program strace && strace -o /dev/null true; }
+need_prometheus() { need_program promtool prometheus && has prometheus; }
+need_temporal_cli() { need_conda_program temporal "$temporal_cli"; }
+need_helm() { need_release_tools chart; }
+# Version 4.18 accepts no writes for its first 15 s.
+need_seaweedfs() { need_conda_program weed seaweedfs=4.09; }
+need_azurite() { need_npm_project cluster-tests/azurite azurite && export PATH=$PATH:$tools/azurite/node_modules/.bin; }
+need_oidc_provider() { need_npm_project cluster-tests/sdk/oidc oidc; }
+
+need_tsc() {
+  need_npm_project cluster-tests/console/types console-types && export PATH=$tools/console-types/node_modules/.bin:$PATH
+}
+
+# The headless shell runs the tests twice as fast as the whole browser, but not every distribution has it.
+need_chromium() {
+  need_program chromium-headless-shell chromium-headless-shell fonts-liberation || has chromium-browser ||
+    need_program chromium
+}
+
+need_linters() {
+  need_program shellcheck && need_conda_program cargo-deny cargo-deny=0.19 &&
+    need_conda_program actionlint actionlint && need_conda_program mdbook mdbook=0.5
+}
+
+# ---------------------------------------------------------------- SDKs
+# need_python_sdk and need_go_sdk are in lib.sh, because releases and benchmarks use them too.
+
+need_python_packages() {
+  need_python_sdk && need_virtualenv "$tools/python" "$root/cluster-tests/harness/requirements-ci.txt"
+}
+
+need_typescript_sdk() { need_npm_project docs/examples/typescript typescript npx tsc; }
+
+# The test has no network, so this also fetches the plugin that runs the example.
+need_java_sdk() {
+  has mvn && mkdir -p "$tools/java" && cp -rp "$root/docs/examples/java/." "$tools/java" &&
+    mvn --quiet --batch-mode --file "$tools/java/pom.xml" compile exec:java -Dexec.skip
+}
+
+need_rust_sdk() { cargo test --locked --no-run --manifest-path "$rust_sdk_manifest" --target-dir "$tools/rust-sdk"; }
+
+# ---------------------------------------------------------------- other versions
+
+# The packaging tests need a release build, also in their short form.
+need_release_build() {
+  export BRISTLECONE_RELEASE_BIN=${BRISTLECONE_RELEASE_BIN:-$(server_path release)}
+  [ "$BRISTLECONE_RELEASE_BIN" != "$(server_path release)" ] || (build_release --bin bristlecone)
+}
+
+# Builds the previous version, once, and exports its path as BRISTLECONE_PREVIOUS_BIN, unless that is set already.
+need_previous_version() {
+  [ -z "${BRISTLECONE_PREVIOUS_BIN:-}" ] || return 0
+  local dir=$tools/previous-$previous_commit
+  if [ ! -x "$dir/bristlecone" ]; then
+    git -C "$root" cat-file -e "$previous_commit" 2>/dev/null || return
+    say "building the previous version (10 to 25 minutes on two cores)"
+    need_build_tools
+    rm -rf "$dir" && mkdir -p "$dir/source" && git -C "$root" archive "$previous_commit" | tar -x -C "$dir/source" &&
+      (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --package bristlecone --bin bristlecone) &&
+      mv "$dir/target/debug/bristlecone" "$dir/bristlecone" && rm -rf "$dir/source" "$dir/target" || return
+  fi
+  export BRISTLECONE_PREVIOUS_BIN=$dir/bristlecone
+}
+
+# Builds the server of Temporal's newer release and its schema tool, once, and exports the server's path as
+# BRISTLECONE_NEWER_TEMPORAL.
+need_newer_temporal() {
+  local dir=$tools/temporal-$temporal_server
+  export BRISTLECONE_NEWER_TEMPORAL=$dir/server
+  [ ! -x "$dir/server" ] || [ ! -x "$dir/sql" ] || return 0
+  has go && say "building Temporal $temporal_server (about six minutes on two cores)" &&
+    CGO_ENABLED=0 GOBIN=$dir go install go.temporal.io/server/cmd/{server,tools/sql}"@$temporal_server"
+}
+
+need_postgres() { need_conda_program postgres postgresql; }
+
+# Builds the server of Temporal's Web UI in the chart's version, and exports its directory as BRISTLECONE_WEB_UI.
+need_web_ui() {
+  local module=github.com/temporalio/ui-server/v2 version
+  version=v$(sed -n 's/^    tag: //p' "$root/scripts/deploy/helm/bristlecone/values.yaml")
+  export BRISTLECONE_WEB_UI=$tools/web-ui-$version
+  [ ! -e "$BRISTLECONE_WEB_UI/config/docker.yaml" ] || return 0
+  has go && say "building the Web UI" &&
+    CGO_ENABLED=0 GOBIN=$BRISTLECONE_WEB_UI go install "$module/cmd/server@$version" &&
+    install -D -m 644 -t "$BRISTLECONE_WEB_UI/config" "$(go env GOMODCACHE)/$module@$version/config/docker.yaml"
+}
+
+# ---------------------------------------------------------------- deployment
+
+need_kubernetes_api() {
+  need_conda_program etcd etcd && need_conda_program kube-apiserver kubernetes-server=1.34 &&
+    need_conda_program kubectl kubernetes-client && need_openssl
+}
+
+need_kubelet() {
+  need_kubernetes_api && need_conda_program coredns coredns && need_program containerd containerd runc &&
+    { { has nft && [ -d /usr/lib/cni ]; } || install_packages nftables containernetworking-plugins; }
+}
+
+need_packaging_tools() {
+  need_release_tools wheel deb image chart sbom && need_conda_program docker-compose docker-compose &&
+    need_program systemd-analyze systemd
+}
+
+# Creates a minimal Debian with Python and no compiler, and exports its directory as BRISTLECONE_DEBIAN_ROOT. Its
+# /wheels has the Python SDK, because the tests have no network.
+need_debian_root() {
+  export BRISTLECONE_DEBIAN_ROOT=$tools/debian
+  local dir=$BRISTLECONE_DEBIAN_ROOT
+  [ ! -d "$dir" ] || return 0
+  need_python_sdk && need_program debootstrap || return
+  say "creating a Debian root"
+  rm -rf "$dir.new"
+  # In a mount namespace, so that an interruption leaves nothing mounted.
+  unshare --mount debootstrap --variant=minbase --include=ca-certificates,python3-venv trixie "$dir.new" >/dev/null &&
+    rm "$dir.new"/var/cache/apt/archives/*.deb &&
+    "$BRISTLECONE_PYTHON" -m pip download --quiet --disable-pip-version-check --dest "$dir.new/wheels" \
+      --only-binary :all: --python-version "$(chroot "$dir.new" py3versions --default --version)" \
+      "$(grep ^temporalio "$root/cluster-tests/harness/requirements.txt")" &&
+    mv "$dir.new" "$dir"
+}
