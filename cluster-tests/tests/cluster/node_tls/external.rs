@@ -63,7 +63,7 @@ fn expired(params: &mut CertificateParams) {
 }
 
 /// In the `ci` tier, this is covered by `renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node`.
-#[tier(long, slow)]
+#[tier(long, slow, needs(go_sdk))]
 async fn certificates_and_cas_are_replaced_under_load() {
     let mut cluster = Cluster::first_members("node-tls-external", 3);
     let (dir, old, new) = (cluster.node(1).dir.join("secret"), Ca::new(), Ca::new());
