@@ -115,10 +115,11 @@ need_previous_version() {
   local dir=$tools/previous-$previous_commit
   if [ ! -x "$dir/bristlecone" ]; then
     git -C "$root" cat-file -e "$previous_commit" 2>/dev/null || return
-    say "building the previous version (10 to 25 minutes on two cores)"
+    say "building the previous version (about five minutes on two cores)"
     need_build_tools
     rm -rf "$dir" && mkdir -p "$dir/source" && git -C "$root" archive "$previous_commit" | tar -x -C "$dir/source" &&
-      (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --package bristlecone --bin bristlecone) &&
+      (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --package bristlecone --bin bristlecone \
+        --config=profile.dev.{opt-level=0,build-override.opt-level=0,debug-assertions=false,incremental=false}) &&
       mv "$dir/target/debug/bristlecone" "$dir/bristlecone" && rm -rf "$dir/source" "$dir/target" || return
   fi
   export BRISTLECONE_PREVIOUS_BIN=$dir/bristlecone
