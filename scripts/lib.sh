@@ -26,6 +26,12 @@ die() {
 }
 has() { command -v "$1" >/dev/null 2>&1; }
 
+# measured NAME COMMAND…: runs the command in a subshell, and appends its cost to $BRISTLECONE_COSTS.
+measured() (
+  TIMEFORMAT=$'%U\t%S\t%R\t'$1
+  { time "${@:2}" 2>&3 3>&-; } 3>&2 2>>"$BRISTLECONE_COSTS"
+)
+
 # ---------------------------------------------------------------- installing
 
 # Installs Debian packages. Fails without apt-get or root.

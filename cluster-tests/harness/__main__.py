@@ -2,12 +2,16 @@
 
 import os
 import sys
+from pathlib import Path
 
 import pytest
 
 status = pytest.main(sys.argv[1:])
+# A filter may match only in another suite of the same part, so `scripts/test` decides whether this is a failure.
+if status == pytest.ExitCode.NO_TESTS_COLLECTED and (marker := os.environ.get("BRISTLECONE_EMPTY_MARKER")):
+    Path(marker).touch()
+    status = pytest.ExitCode.OK
 sys.stdout.flush()
 sys.stderr.flush()
 # Skip the interpreter's finalization, which aborts if one of the SDK's native threads is still inside a callback.
-# A suite may have no test in the selected tiers, which is not a failure.
-os._exit(0 if status == pytest.ExitCode.NO_TESTS_COLLECTED else status)
+os._exit(status)

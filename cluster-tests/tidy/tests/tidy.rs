@@ -280,6 +280,17 @@ fn process_tests_declare_their_tier() {
     assert_none(found);
 }
 
+/// `scripts/test` takes the test programs from the manifest, and would never run another one.
+#[test]
+fn process_test_programs_are_in_the_manifest() {
+    let manifest = fs::read_to_string(root().join("cluster-tests/Cargo.toml")).unwrap();
+    let is_unlisted = |name: &String| {
+        let program = name.strip_prefix("cluster-tests/tests/").and_then(|rest| rest.split(['/', '.']).next());
+        program.is_some_and(|program| !manifest.contains(&format!("[[test]]\nname = \"{program}\"\n")))
+    };
+    assert_none(sources().into_iter().map(|(name, _)| name).filter(is_unlisted).collect());
+}
+
 /// The runner would take a module or test for part of a `#[tier]` declaration if it had the name of a segment.
 #[test]
 fn no_test_path_looks_like_a_tier_declaration() {
