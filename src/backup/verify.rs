@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_proto::backup::{Chunk, GroupBase, GroupPosition, LogSegment, Point};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use super::chunk::{group_of, keys_of};
 use super::plan::{LogPlan, follows};
@@ -23,8 +24,9 @@ use super::{CHUNK_BYTES, Error, PointRef, Progress, Repository};
 /// Maximum number of faults that are described. Further ones are only counted.
 const FAULTS_MAX: usize = 1_000;
 const CONCURRENT_OBJECTS: usize = 16;
-/// The pauses before an object is requested again, so that a brief outage does not discard a long verification.
-const RETRY_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(4), Duration::from_secs(15)];
+/// A brief outage must not discard a long verification.
+const RETRY: RetryPolicy =
+    RetryPolicy::exponential("backup_read", Duration::from_secs(2), Duration::from_secs(10)).with_attempts(5);
 
 /// The memory and bandwidth that a verification may use. The default suits a process that does nothing else.
 #[derive(Debug, Clone, Copy)]
@@ -117,13 +119,7 @@ impl Repository {
     }
 
     async fn get_with_retries(&self, key: &str) -> Result<Bytes, Error> {
-        for pause in RETRY_PAUSES {
-            match self.get(key).await {
-                Err(Error::Store(_)) => sleep(pause).await,
-                outcome => return outcome,
-            }
-        }
-        self.get(key).await
+        RETRY.begin().run(|| self.get(key), |error| matches!(error, Error::Store(_))).await
     }
 }
 

@@ -11,6 +11,7 @@ pub mod platform;
 pub mod prometheus;
 pub mod proto_json;
 pub mod rate_limit;
+pub mod retry;
 pub mod stdio;
 pub mod tls;
 pub mod token;

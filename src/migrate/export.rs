@@ -27,6 +27,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::retry::is_transient;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
@@ -47,9 +48,9 @@ use tonic::Status;
 
 use self::target::{Stage, Target};
 pub use self::target::{check_access, prepare};
-use crate::job::{Context, RETRY_PAUSE};
+use crate::job::{Context, RETRY};
 use crate::rename::Rename;
-use crate::temporal::{self, Client};
+use crate::temporal::Client;
 use crate::throttled::{Throttled, User};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -116,7 +117,7 @@ pub fn run(ctx: Context) -> BoxFuture<'static, ()> {
             tokio::select! {
                 biased;
                 () = ctx.wait_for(is_superseded) => {}
-                () = ctx.export(&namespace, &migration).then(|()| sleep(RETRY_PAUSE)) => {}
+                () = ctx.export(&namespace, &migration).then(|()| sleep(RETRY.longest_pause_after(1))) => {}
             }
         }
     })
@@ -166,20 +167,18 @@ impl Context {
         while let Some((_, now)) = current(&self.meta.view()).filter(|(_, now)| now.phase().is_exporting())
             && self.advance(id, attempt, now.phase(), Phase::ExportUndoing, &failure).await.is_err()
         {
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY.pause_after(1)).await;
         }
     }
 
     /// Deletes a copy that has open runs, which must never run, and reports what remains in Temporal.
     async fn undo(&self, namespace: &Namespace, migration: &Migration, target: Option<Target>) {
-        let (name, until) = (&migration.remote_namespace, Instant::now() + UNDO_TIMEOUT);
+        let name = &migration.remote_namespace;
         let mut remains = None;
-        while let Some(target) = target.as_ref().filter(|_| remains.is_none() && Instant::now() < until) {
-            match target.delete_if_unfinished(&migration.remote_namespace_id).await {
-                Ok(stage) => remains = Some(stage),
-                Err(Error::Transient(_)) => sleep(RETRY_PAUSE).await,
-                Err(Error::Fatal(_)) => break,
-            }
+        if let Some(target) = &target {
+            let delete = || target.delete_if_unfinished(&migration.remote_namespace_id);
+            let retries = RETRY.with_time_limit(UNDO_TIMEOUT).begin();
+            remains = retries.run(delete, |error| matches!(error, Error::Transient(_))).await.ok();
         }
         let message = match remains {
             Some(None) => "its copy has been deleted".to_owned(),
@@ -237,7 +236,7 @@ impl Export<'_> {
                 Ok(next) => {
                     self.report().await;
                     if self.ctx.advance(self.id, self.attempt, phase, next, "").await.is_err() {
-                        sleep(RETRY_PAUSE).await;
+                        sleep(RETRY.pause_after(1)).await;
                     }
                 }
                 Err(Error::Transient(reason)) => self.wait_after(reason).await?,
@@ -396,7 +395,7 @@ impl Export<'_> {
     async fn wait_after(&self, reason: String) -> Result<()> {
         tracing::info!(namespace = self.rename.from_name, reason, "a step of the export has failed; will retry");
         self.state.lock().progress.error = reason;
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY.pause_after(1)).await;
         match self.require_stage(&Stage::ALL).await {
             Err(fatal @ Error::Fatal(_)) => Err(fatal),
             Ok(_) | Err(Error::Transient(_)) => Ok(()),
@@ -442,7 +441,7 @@ impl From<Rejection> for Error {
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let message = format!("Temporal says: {} ({:?})", status.message(), status.code());
-        if temporal::is_transient(&status) { Self::Transient(message) } else { Self::Fatal(message) }
+        if is_transient(&status) { Self::Transient(message) } else { Self::Fatal(message) }
     }
 }
 

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use bristlecone_base::retry::{RetryPolicy, is_transient};
 use bristlecone_base::tls::client::ApiChannel;
 use bristlecone_proto::admin::{
     RecreateNamespaceRequest, RecreateNamespaceResponse, RestoreEntityRequest, RestoreEntityResponse,
@@ -31,20 +32,19 @@ use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecu
 use bristlecone_proto::{EntityKind, Message};
 use bristlecone_storage::runtime::Entropy;
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
 
 pub use self::backup::Selection;
 pub use self::json::JsonRun;
 use crate::rename::Rename;
-use crate::temporal::{RESPONSE_BYTES_MAX, is_transient};
+use crate::temporal::RESPONSE_BYTES_MAX;
 
 /// A request gets no further batch at this size.
 const CHUNK_BYTES: usize = 512 << 10;
 const CONCURRENT_WORKFLOWS: usize = 16;
-/// How long a call is repeated while the cluster is unavailable or busy.
-const RETRY_TIME: Duration = Duration::from_secs(60);
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// Applies while the cluster is unavailable or busy.
+const RETRY: RetryPolicy =
+    RetryPolicy::constant("restore", Duration::from_millis(250)).with_time_limit(Duration::from_secs(60));
 
 /// What has become of a run or a schedule.
 #[derive(Debug)]
@@ -350,13 +350,5 @@ impl std::fmt::Debug for Restorer<'_> {
 }
 
 async fn retry<T>(call: impl AsyncFn() -> Result<Response<T>, Status>) -> Result<T, Status> {
-    // The client reports a broken connection under various codes, but always with a source.
-    let may_pass = |status: &Status| is_transient(status) || std::error::Error::source(status).is_some();
-    let until = Instant::now() + RETRY_TIME;
-    loop {
-        match call().await {
-            Err(status) if may_pass(&status) && Instant::now() < until => sleep(RETRY_PAUSE).await,
-            outcome => return outcome.map(Response::into_inner),
-        }
-    }
+    RETRY.begin().run(|| call(), is_transient).await.map(Response::into_inner)
 }

@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::Arc;
 
+use bristlecone_base::retry::is_transient;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::Message;
 use bristlecone_proto::google::rpc;
@@ -47,7 +48,7 @@ pub(crate) use self::metadata::{deployment_changes, queue_change};
 pub use self::run::Run;
 pub(crate) use self::schedule::as_scheduler;
 pub use self::schedule::has_manual_actions;
-use crate::temporal::{self, Client};
+use crate::temporal::Client;
 
 /// The releases whose stored state we know.
 const VERSIONS: [&str; 2] = ["1.31", "1.32"];
@@ -255,7 +256,7 @@ impl Error {
     /// Returns whether reading again may succeed without anybody's help.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Call(status) => temporal::is_transient(status),
+            Self::Call(status) => is_transient(status),
             Self::Stale => true,
             Self::Refused(_) => false,
         }

@@ -15,8 +15,8 @@ use bristlecone_proto::Message;
 use bristlecone_proto::record::TemporalEndpoint;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use tonic::Status;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
 
 pub use self::grpc::{SystemDialer, check_connection};
 
@@ -114,21 +114,6 @@ impl Client {
         let (path, request) = (format!("{service}{method}"), request.encode_to_vec().into());
         self.connection.call(Call { path, metadata, request, timeout: TIMEOUT }).await
     }
-}
-
-/// Returns whether the same call may succeed later.
-pub fn is_transient(status: &Status) -> bool {
-    match status.code() {
-        Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::Cancelled => true,
-        Code::ResourceExhausted => !is_too_large(status),
-        _ => false,
-    }
-}
-
-/// Returns whether a message exceeded our limit on its size, or that of Temporal or a proxy.
-pub fn is_too_large(status: &Status) -> bool {
-    status.code() == Code::OutOfRange
-        || (status.code() == Code::ResourceExhausted && status.message().contains("larger than max"))
 }
 
 /// Decodes the response of `method`.

@@ -4,23 +4,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::rate_limit::RateLimiter;
+use bristlecone_base::retry::{RetryPolicy, is_transient};
 use bristlecone_engine::metadata::Meta;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use crate::temporal::{Call, Temporal, is_transient};
+use crate::temporal::{Call, Temporal};
 
 /// The beginnings of the methods that read Temporal's visibility store. By default it allows ten of them per second,
 /// which the applications need too.
 const LISTINGS: [&str; 4] = ["/ListWorkflowExecutions", "/ListSchedules", "/ListWorkerDeployments", "/Count"];
 const CALLS_PER_LISTING: f64 = 100.0;
 const LISTING_RATE_MIN: f64 = 2.0;
-/// The pauses between the attempts of a call.
-const BACKOFF_MS: [u64; 5] = [100, 200, 500, 1_000, 2_000];
+const RETRY: RetryPolicy =
+    RetryPolicy::exponential("temporal_call", Duration::from_millis(150), Duration::from_secs(2)).with_attempts(6);
 
 /// Limits the rate of calls, and retries those that one of Temporal's own limits rejects.
 #[derive(Debug)]
@@ -85,15 +86,6 @@ impl Throttled {
 
 impl Temporal for Throttled {
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Bytes, Status>> {
-        async move {
-            for pause in BACKOFF_MS {
-                match self.attempt(call.clone()).await {
-                    Err(status) if self.retries(&status) => sleep(Duration::from_millis(pause)).await,
-                    outcome => return outcome,
-                }
-            }
-            self.attempt(call).await
-        }
-        .boxed()
+        RETRY.begin().run(move || self.attempt(call.clone()), |status| self.retries(status)).boxed()
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_api::frontend::Frontend;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{Meta, SYSTEM_NAMESPACE};
 use bristlecone_engine::routing::new_id;
 use bristlecone_machine::reply::code;
@@ -29,7 +30,7 @@ const RETENTION: i64 = 86_400_000_000_000;
 const CALL_TIME: Duration = Duration::from_secs(10);
 /// How long a start waits for the requested namespaces before it serves without them.
 const START_WAIT: Duration = Duration::from_secs(10);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const RETRY: RetryPolicy = RetryPolicy::constant("namespace_creation", Duration::from_millis(200));
 
 /// Returns the namespaces of a new cluster, with the system namespace last.
 pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
@@ -61,7 +62,10 @@ pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta, frontend: Fronte
     let namespaces = config.namespaces.clone();
     let work = env.tasks.spawn_joined(async move {
         for namespace in &namespaces {
-            retry(&namespace.name, || ensure_one(&ctx, namespace)).await;
+            if let Err(rejection) = RETRY.begin().run(|| ensure_one(&ctx, namespace), is_retryable).await {
+                let reason = rejection.message;
+                tracing::warn!(namespace = namespace.name, reason, "failed to create the namespace");
+            }
         }
     });
     if tokio::time::timeout(START_WAIT, work).await.is_err() {
@@ -69,15 +73,10 @@ pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta, frontend: Fronte
     }
 }
 
-async fn retry<F: Future<Output = Result<(), Rejection>>>(namespace: &str, attempt: impl Fn() -> F) {
-    while let Err(rejection) = attempt().await {
-        // Retry on ALREADY_EXISTS too. It means that an earlier attempt or a client created the namespace first, and
-        // there may still be more to do.
-        if ![code::UNAVAILABLE, code::DEADLINE_EXCEEDED, code::ALREADY_EXISTS].contains(&rejection.code) {
-            return tracing::warn!(namespace, reason = rejection.message, "failed to create the namespace");
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-    }
+/// `ALREADY_EXISTS` means that an earlier attempt or a client created the namespace first, and there may still be more
+/// to do.
+fn is_retryable(rejection: &Rejection) -> bool {
+    matches!(rejection.code, code::UNAVAILABLE | code::DEADLINE_EXCEEDED | code::ALREADY_EXISTS)
 }
 
 async fn ensure_one(ctx: &NamespaceContext, requested: &RequestedNamespace) -> Result<(), Rejection> {

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::Error;
 
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const RETRY: RetryPolicy =
+    RetryPolicy::exponential("object_store_outage", Duration::from_millis(500), Duration::from_secs(10));
 /// The shortest time between two reports, however many calls are waiting.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -26,15 +27,21 @@ impl OutageRetry {
         Self { limit, report, reported: Mutex::default() }
     }
 
-    /// Pauses and returns `true` if a call that `began` then, and has failed with `error`, should be repeated.
-    pub(super) async fn pause(&self, error: &Error, began: Instant) -> bool {
-        let left = self.limit.saturating_sub(began.elapsed());
-        if left.is_zero() || !matches!(error, Error::Unavailable(_)) {
-            return false;
+    /// Repeats `attempt` while the store is unavailable.
+    pub(super) async fn run<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut retries = RETRY.with_time_limit(self.limit).begin();
+        loop {
+            match attempt().await {
+                Err(error @ Error::Unavailable(_)) if retries.has_next() => {
+                    self.report_if_due(&error, retries.time_left());
+                }
+                outcome => return outcome,
+            }
+            retries.pause().await;
         }
-        self.report_if_due(error, left);
-        sleep((began.elapsed() / 2).clamp(PAUSE_MIN, PAUSE_MAX).min(left)).await;
-        true
     }
 
     fn report_if_due(&self, error: &Error, left: Duration) {

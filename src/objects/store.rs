@@ -4,11 +4,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::backend::{Backend, DIRS_MAX};
 use super::{BlobUri, Error, OutageRetry, key};
@@ -24,8 +25,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
 /// Timeout of a whole probe. An operator or an RPC is waiting for it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The pauses before each retry. They bridge a dropped connection or a throttled request, but no outage.
-const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
+/// Bridges a dropped connection or a throttled request, but no outage. An attempt that has timed out is not retried.
+const RETRY: RetryPolicy =
+    RetryPolicy::exponential("object_store", Duration::from_millis(200), Duration::from_millis(400))
+        .with_attempts(3)
+        .with_time_limit(Duration::from_secs(5));
 /// The most objects that one listing request asks for.
 const PAGE_OBJECTS_MAX: usize = 1000;
 
@@ -291,15 +295,9 @@ impl Store {
         F: Future<Output = Result<T, Error>>,
     {
         let began = Instant::now();
-        let outcome = loop {
-            let error = match self.retry(&attempt).await {
-                Ok(done) => break Ok(done),
-                Err(error) => error,
-            };
-            match &self.outage_retry {
-                Some(retry) if retry.pause(&error, began).await => {}
-                Some(_) | None => break Err(error),
-            }
+        let outcome = match &self.outage_retry {
+            Some(outage) => outage.run(|| self.retry(&attempt)).await,
+            None => self.retry(&attempt).await,
         };
         let (scheme, name) = (self.uri.scheme().as_str(), operation.label());
         let result = outcome.as_ref().map_or_else(Error::label, |_| "ok");
@@ -317,7 +315,7 @@ impl Store {
         })
     }
 
-    /// Waits for a turn, and retries attempts that fail quickly. One that timed out has used up the call's time.
+    /// Waits for a turn, and retries attempts that fail quickly.
     async fn retry<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -325,15 +323,7 @@ impl Store {
         let Ok(Ok(_turn)) = timeout(REQUEST_TIMEOUT, self.turns.acquire()).await else {
             return Err(Error::Unavailable(format!("the store is slow: {CALLS_MAX} earlier calls have not finished")));
         };
-        let began = Instant::now();
-        for delay in RETRY_DELAYS {
-            match attempt().await {
-                Err(Error::Unavailable(_)) if began.elapsed() < REQUEST_TIMEOUT / 4 => {}
-                outcome => return outcome,
-            }
-            sleep(delay).await;
-        }
-        attempt().await
+        RETRY.begin().run(attempt, |error| matches!(error, Error::Unavailable(_))).await
     }
 
     fn count_bytes(&self, operation: Operation, bytes: u64) {

@@ -19,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_base::memory::Budget;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_proto::node::{Notice, Refusal, notice};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
@@ -40,8 +41,9 @@ use super::send_queue::{Coalescing, Item, Payload, SendQueue};
 use super::stream::{ConnectionError, FrameReader, PING_AFTER};
 use super::tls::{LINGER, PeerTls, WITHDRAWN};
 
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Used without jitter, because all callers of a link share one dial.
+const REDIAL: RetryPolicy = RetryPolicy::exponential("peer_dial", Duration::from_millis(50), BACKOFF_MAX);
 /// A connection that breaks sooner than this counts as a failed dial, so that the backoff keeps growing.
 const STABLE_AFTER: Duration = BACKOFF_MAX;
 
@@ -245,7 +247,7 @@ impl Link {
             };
             let gate = match failures {
                 0 => Gate::Open,
-                _ => Gate::Until(start + backoff(failures), error.clone()),
+                _ => Gate::Until(start + REDIAL.longest_pause_after(failures), error.clone()),
             };
             self.fail_all(&error, gate);
         }
@@ -346,10 +348,6 @@ impl Calls {
 fn is_periodic(payload: &Payload) -> bool {
     let Payload::Notice(notice) = payload else { return false };
     matches!(notice.kind, Some(notice::Kind::Offer(_) | notice::Kind::PollRegister(_) | notice::Kind::Subscribe(_)))
-}
-
-fn backoff(failures: u32) -> Duration {
-    BACKOFF_MIN.saturating_mul(1 << (failures - 1).min(10)).min(BACKOFF_MAX)
 }
 
 /// A call in flight. Dropping it discards the response and cancels a request; a Raft message is still sent.

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::{self, Priority};
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply::code;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
@@ -28,8 +29,7 @@ use super::freshness::Freshness;
 use super::rpcs::RpcRequest;
 use super::{Call, Frontend, Result, errors};
 
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
-const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
+const RETRY: RetryPolicy = RetryPolicy::exponential("long_poll", Duration::from_millis(50), Duration::from_millis(500));
 /// How long a handler may run past the end of the wait, to read what it reports.
 const OVERRUN_MAX: Duration = Duration::from_secs(10);
 /// How long it needs for that at least.
@@ -129,7 +129,7 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
             (until, Some(abandon_time(&call, until)))
         }
     };
-    let mut pause = RETRY_PAUSE_MIN;
+    let mut failures = 0;
     let failure = loop {
         if let Some(unavailable) = call.unconfirmed_key.take() {
             memory::assign(UNCONFIRMED, Some(Priority::Waiter))?;
@@ -145,7 +145,7 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
             rejection = abandoned(&frontend, abandon_at) => rejection,
         };
         let rejection = Box::pin(Freshness::Unchecked.confirm(&frontend, rejection)).await;
-        let has_waited = pause > RETRY_PAUSE_MIN || call.started.elapsed() > NEW_CALL_AGE_MAX;
+        let has_waited = failures > 0 || call.started.elapsed() > NEW_CALL_AGE_MAX;
         if let Some(found) = call.progress.found() {
             request.pin(&found);
         }
@@ -155,16 +155,16 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
             code::RESOURCE_EXHAUSTED if has_waited => break rejection,
             _ => return Err(rejection),
         }
+        failures += 1;
         // Without a pending response, the error is put off for as long as possible.
-        let is_late = |end: Instant| Instant::now() + pause >= end;
+        let is_late = |end: Instant| Instant::now() + RETRY.longest_pause_after(failures) >= end;
         let can_end = || request.clone().pending(&frontend, call.progress.found()).is_some();
         if is_late(abandon_at.unwrap_or(until).min(call.work_deadline())) || (is_late(until) && can_end()) {
             break rejection;
         }
-        if frontend.unless_draining(sleep(pause)).await.is_none() {
+        if frontend.unless_draining(sleep(RETRY.pause_after(failures))).await.is_none() {
             break rejection;
         }
-        pause = RETRY_PAUSE_MAX.min(pause * 2);
     };
     let expects_error = until >= call.hard_deadline() && !frontend.is_draining();
     let pending = request.pending(&frontend, call.progress.found()).filter(|_| !expects_error);

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use bristlecone_base::prometheus;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::shard::{DueRuns, Floors, Shard};
 use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::{Instant, sleep};
@@ -19,9 +20,7 @@ use super::{Archiver, read};
 const RUNS_MAX: usize = 512;
 /// Runs in a round that follows a failed one. More than one, because the store may reject only the oldest run.
 const RUNS_IN_BACKOFF: usize = 4;
-/// The pause after a failed round doubles from the first of these to the second.
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(8);
+const RETRY: RetryPolicy = RetryPolicy::exponential("archival", Duration::from_millis(250), Duration::from_secs(8));
 /// How long runs with a problem of their own are set aside.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(60);
 /// How often a worker that cannot begin a round looks again.
@@ -33,8 +32,8 @@ pub(super) struct Worker<'a> {
     shard: &'a Shard,
     due_runs: &'a DueRuns,
     namespace_id: String,
-    /// The last pause. `None` unless the last round failed for all its runs.
-    backoff: Option<Duration>,
+    /// How many consecutive rounds have failed for all their runs.
+    failures: u32,
     /// The runs that are set aside, and until when.
     blocked: Unfinished,
     blocked_until: Option<Instant>,
@@ -43,7 +42,7 @@ pub(super) struct Worker<'a> {
 impl<'a> Worker<'a> {
     pub(super) fn new(archiver: &'a Archiver, shard: &'a Shard, due_runs: &'a DueRuns, namespace_id: String) -> Self {
         let blocked = Unfinished::default();
-        Self { archiver, shard, due_runs, namespace_id, backoff: None, blocked, blocked_until: None }
+        Self { archiver, shard, due_runs, namespace_id, failures: 0, blocked, blocked_until: None }
     }
 
     /// Runs rounds until the namespace has no due runs.
@@ -56,7 +55,7 @@ impl<'a> Worker<'a> {
             match self.due_runs.oldest(&self.namespace_id) {
                 None if self.blocked_until.is_none() && self.due_runs.release(&self.namespace_id) => return,
                 Some(oldest) if !self.is_held() => {
-                    sleep(self.backoff.unwrap_or_else(|| self.delay(oldest))).await;
+                    sleep(if self.failures > 0 { RETRY.pause_after(self.failures) } else { self.delay(oldest) }).await;
                     self.round().await;
                 }
                 _ => self.idle().await,
@@ -113,7 +112,7 @@ impl<'a> Worker<'a> {
     /// Archives the first runs at `floors`. Returns the floors of the runs that it did not try, and its outcome.
     async fn archive(&self, floors: Floors) -> anyhow::Result<(Floors, Outcome)> {
         let namespace_id = self.namespace_id.clone();
-        let limit = if self.backoff.is_some() { RUNS_IN_BACKOFF } else { RUNS_MAX };
+        let limit = if self.failures > 0 { RUNS_IN_BACKOFF } else { RUNS_MAX };
         let (runs, rest) =
             self.archiver.read(move |store| read::due_runs(store, &namespace_id, &floors, limit)).await?;
         if runs.is_empty() {
@@ -142,12 +141,12 @@ impl<'a> Worker<'a> {
         if !blocked.is_empty() {
             tracing::warn!(namespace, group, error = blocked, "failed to archive a run; will retry");
         }
-        match (self.backoff, delayed) {
-            (Some(_), "") => tracing::info!(namespace, group, "archival has resumed"),
-            (None, "") | (Some(_), _) => {}
-            (None, error) => tracing::warn!(namespace, group, error, "archival failed; will retry"),
+        match (self.failures, delayed) {
+            (1.., "") => tracing::info!(namespace, group, "archival has resumed"),
+            (0, "") | (1.., _) => {}
+            (0, error) => tracing::warn!(namespace, group, error, "archival failed; will retry"),
         }
-        let longer = self.backoff.map_or(BACKOFF_MIN, |pause| BACKOFF_MAX.min(pause * 2));
-        self.backoff = (!delayed.is_empty() && outcome.finished == 0).then_some(longer);
+        let has_failed = !delayed.is_empty() && outcome.finished == 0;
+        self.failures = if has_failed { self.failures.saturating_add(1) } else { 0 };
     }
 }

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::is_continuous;
 use bristlecone_machine::time::duration;
@@ -26,10 +27,9 @@ use super::survey::{self, Positions, Survey};
 use super::{Attempt, Session, Step};
 use crate::plan::check_slots;
 
-/// The backoff after a round that failed without pausing anything, and after the first failed pause.
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-/// The longest backoff after a failed pause.
-const BACKOFF_MAX: Duration = Duration::from_secs(16);
+const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(250);
+/// The backoff grows only with the rounds that have paused the groups in vain.
+const RETRY: RetryPolicy = RetryPolicy::exponential("backup_point", ROUND_INTERVAL_MIN, Duration::from_secs(16));
 /// How long the first attempt at a cut may pause the groups, on a LAN.
 const FIRST_PAUSE_LIMIT: Duration = Duration::from_millis(100);
 /// Timeout for a release, which includes the proposal in flight and a read barrier.
@@ -62,8 +62,8 @@ impl Session<'_> {
             // Between runs, the survey only decides whether the log is still worth keeping.
             let is_needed = self.read(|catalog| catalog.is_active(&state, self.now()));
             if !self.note(Step::Cut, if is_needed { outcome.map(drop) } else { Ok(()) }) {
-                let doublings = if misses.failed_pauses > failed_before { failed_before.min(16) } else { 0 };
-                sleep(BACKOFF_MAX.min(BACKOFF_MIN * (1 << doublings))).await;
+                let failures = if misses.failed_pauses > failed_before { misses.failed_pauses } else { 1 };
+                sleep(RETRY.pause_after(failures)).await;
                 continue;
             }
             let is_changed = |now: &State| (now.requested_run, now.schedule) != (state.requested_run, state.schedule);
@@ -73,7 +73,7 @@ impl Session<'_> {
                 () = sleep_until(began + self.agent.settings().point_interval()) => {}
                 () = self.until_state(is_changed) => {}
                 () = self.agent.flush_requested() => {}
-                () = self.until(needs_round) => sleep_until(began + BACKOFF_MIN).await,
+                () = self.until(needs_round) => sleep_until(began + ROUND_INTERVAL_MIN).await,
             }
         }
     }

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::backup::verify_interval;
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{Gap, PointSummary, Progress, Verification};
@@ -198,11 +199,12 @@ impl Backoff {
     }
 
     fn record(&mut self, is_done: bool, first_pause: Duration) {
-        let pause = RETRY_PAUSE_MAX.min(first_pause.saturating_mul(2_u32.saturating_pow(self.failures)));
+        let policy = RetryPolicy::exponential("backup_upkeep", first_pause, RETRY_PAUSE_MAX);
+        let failures = self.failures + 1;
         *self = if is_done {
             Self::default()
         } else {
-            Self { failures: self.failures + 1, until: Some(Instant::now() + pause) }
+            Self { failures, until: Some(Instant::now() + policy.pause_after(failures)) }
         };
     }
 }

@@ -5,19 +5,18 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use bristlecone_base::retry::{RetryPolicy, is_transient};
 use bristlecone_base::tls::client::{ApiChannel, ConnectError, Connector};
 use bristlecone_proto::grpc::{OperatorServiceClient, WorkflowServiceClient};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
-use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 pub type Service = WorkflowServiceClient<ApiChannel>;
 
 /// HTTP/2 connections per node. With only one, the load generator would be the bottleneck.
 const CONNECTIONS: usize = 4;
-/// How long a call is retried.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_DELAY: Duration = Duration::from_millis(20);
+const RETRY: RetryPolicy =
+    RetryPolicy::constant("bench", Duration::from_millis(20)).with_time_limit(Duration::from_secs(60));
 const MESSAGE_MAX: usize = 128 << 20;
 
 /// A pool of connections to all nodes. Clones share the pool.
@@ -101,13 +100,13 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let until = Instant::now() + RETRY_TIMEOUT;
+        let mut retries = RETRY.begin();
         loop {
             match call(self.service(), request.clone()).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status) if is_retryable(&status) && Instant::now() < until => {
+                Err(status) if is_retryable(&status) && retries.has_next() => {
                     self.inner.retries.fetch_add(1, Ordering::Relaxed);
-                    tokio::time::sleep(RETRY_DELAY).await;
+                    retries.pause().await;
                 }
                 Err(status) => return Err(status),
             }
@@ -115,16 +114,7 @@ impl Client {
     }
 }
 
-/// Returns whether a retry may succeed.
-pub fn is_retryable(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::Unavailable
-            | Code::ResourceExhausted
-            | Code::DeadlineExceeded
-            | Code::Unknown
-            | Code::Aborted
-            | Code::Cancelled
-            | Code::Internal
-    )
+/// Like the SDKs, the load also retries a server's internal errors.
+fn is_retryable(status: &Status) -> bool {
+    is_transient(status) || matches!(status.code(), Code::Unknown | Code::Internal)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bristlecone_base::retry::is_unavailable;
 use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_proto::admin::{CheckReplicasRequest, CheckReplicasResponse};
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use super::super::Outcome;
-use super::client::{Target, is_unavailable, rpc_error, with_deadline};
+use super::client::{Target, rpc_error, with_deadline};
 use super::view::{list, size};
 use super::{Output, table};
 use crate::output::print_line;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
+use bristlecone_base::retry::{RetryPolicy, is_transient, is_unavailable};
 use bristlecone_base::tls::client::ApiChannel;
 use bristlecone_proto::Message;
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
@@ -19,9 +20,11 @@ use crate::output::{print_json, print_line};
 
 /// Timeout for quick requests. Commands that can take long set their own.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY: RetryPolicy = RetryPolicy::constant("command", Duration::from_millis(1_250));
 /// Number of attempts of a call. Together they outlast an election.
 const ATTEMPTS: u32 = 4;
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A call that waits is not repeated with less time than this.
+const WAIT_MIN: Duration = Duration::from_millis(750);
 /// Room for the largest number of API keys, each with the largest number of namespaces.
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
@@ -106,15 +109,13 @@ pub(crate) async fn retry<C, T>(
     client: &mut C,
     call: impl AsyncFn(&mut C) -> Result<Response<T>, Status>,
 ) -> Result<T, Status> {
-    let mut outcome = call(client).await;
-    for _ in 1..ATTEMPTS {
-        if !outcome.as_ref().is_err_and(is_transient) {
-            break;
+    let mut retries = RETRY.with_attempts(ATTEMPTS).begin();
+    loop {
+        match call(client).await {
+            Err(status) if is_transient(&status) && retries.has_next() => retries.pause().await,
+            outcome => return outcome.map(Response::into_inner),
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
-        outcome = call(client).await;
     }
-    outcome.map(Response::into_inner)
 }
 
 /// Makes an idempotent call that waits for a change, and repeats it while the cluster is unavailable, for at most
@@ -124,31 +125,21 @@ pub(crate) async fn wait_with_retries<T>(
     mut call: impl AsyncFnMut(Duration) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + timeout;
+    let mut retries = RETRY.begin().until(Instant::now() + timeout.saturating_sub(WAIT_MIN));
     let mut reported = String::new();
     loop {
         match call(deadline - Instant::now()).await {
-            // The next attempt needs some time too.
-            Err(status) if is_unavailable(&status) && Instant::now() + 2 * RETRY_PAUSE < deadline => {
+            Err(status) if is_unavailable(&status) && retries.has_next() => {
                 let reason = status.message().trim_end_matches("; retry");
                 if reason != reported {
                     bristlecone_base::stdio::report(format_args!("{reason}; will retry"));
                     reason.clone_into(&mut reported);
                 }
-                tokio::time::sleep(RETRY_PAUSE).await;
+                retries.pause().await;
             }
             outcome => return outcome.map(Response::into_inner).map_err(rpc_error),
         }
     }
-}
-
-fn is_transient(status: &Status) -> bool {
-    is_unavailable(status) || matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
-}
-
-/// Returns whether the node was unavailable or its connection failed. The client reports the latter under various
-/// codes, such as `INTERNAL` for a call that raced with a GOAWAY, but always with a source.
-pub(super) fn is_unavailable(status: &Status) -> bool {
-    status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
 }
 
 /// Fetches the cluster status as the connected node sees it.

@@ -25,6 +25,7 @@ use std::time::Duration;
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::memory::{Budget, Charge, Tenant, weigh};
 use bristlecone_base::prometheus::Operation;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, Send, input};
 use bristlecone_raft::{Epoch, Group, ReadError};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
@@ -43,6 +44,7 @@ pub use recover::namespace_end;
 /// Timeout and validity period of one delivery attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
+const RETRY: RetryPolicy = RetryPolicy::exponential("outbox_delivery", Duration::from_millis(50), BACKOFF_MAX);
 /// The sender confirms its leadership again if the last confirmation is older than this.
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a leadership confirmation that reached no quorum.
@@ -221,7 +223,7 @@ pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, tar
 async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Option<Reply> {
     const OPERATION: &str = "TransferActiveTaskSend";
     let (sends, first_began) = (Operation::task(OPERATION), Instant::now());
-    let (mut backoff, mut attempts) = (Duration::from_millis(50), 0u32);
+    let mut attempts = 0u32;
     loop {
         let valid_until = from.valid_until().await?;
         if let Some(origin) = &mut input.origin {
@@ -238,8 +240,7 @@ async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Opti
             metrics::histogram!("task_attempt", &labels).record(attempts);
             return Some(reply);
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        tokio::time::sleep(RETRY.pause_after(attempts)).await;
     }
 }
 

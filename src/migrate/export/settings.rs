@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bristlecone_base::retry::is_transient;
 use bristlecone_engine::metadata::deployments::{DeploymentEntry, NamespaceDeployments};
 use bristlecone_machine::retention;
 use bristlecone_machine::time::{duration, duration_nanos};
@@ -24,7 +25,7 @@ use tokio::time::sleep;
 
 use super::target::STAGE_KEY;
 use super::{Error, Export, Result};
-use crate::temporal::{OPERATOR_SERVICE, is_transient};
+use crate::temporal::OPERATOR_SERVICE;
 
 /// The identity in requests.
 pub(super) const IDENTITY: &str = "bristlecone";

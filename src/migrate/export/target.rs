@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_base::retry::is_transient;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
@@ -127,7 +128,7 @@ impl Target {
         let probe =
             api::RecordActivityTaskHeartbeatRequest { namespace: self.name(), task_token, ..Default::default() };
         match self.workflow::<()>("RecordActivityTaskHeartbeat", &probe).await {
-            Err(status) if temporal::is_transient(&status) => Err(status.into()),
+            Err(status) if is_transient(&status) => Err(status.into()),
             Err(status) if status.message().contains("different namespace") => {
                 Err(Error::Transient("Temporal still takes the name for that of a deleted namespace".into()))
             }

@@ -49,13 +49,13 @@ impl Session<'_> {
         let Compared { request, began } = compared;
         let quiet_since = began.saturating_sub(duration_nanos(request.quiet.as_ref()));
         self.pass(true).await?;
-        let judged = self.judge_all_suspects().await;
+        let confirmed = self.confirm_all_writers().await;
         self.report().await?;
         let migration = self.migration();
         if migration.cutover.as_ref().is_none_or(|it| it.number != request.number || it.finished.is_some()) {
             return Ok(None);
         }
-        if let Err(error) = judged.and_then(|()| self.check_findings(quiet_since)) {
+        if let Err(error) = confirmed.and_then(|()| self.check_findings(quiet_since)) {
             return self
                 .change(migration.attempt, Kind::RefuseCutover(shortened(&error.to_string())))
                 .await
@@ -114,15 +114,15 @@ impl Attempt<'_> {
     async fn prepare(&self, compared: UnixNanos) -> Result<()> {
         let session = self.session;
         session.mark_schedules(false).await;
-        session.patiently(|| session.pass(true)).await;
+        session.retry_forever(|| session.pass(true)).await;
         // A schedule remembers only its last ten runs.
         let since = timestamp(compared.saturating_sub(LAG_NANOS_MAX));
         session.copy_listed(Listing::ScheduledSince(since), BTreeSet::new(), false).await;
         // From here on, only marked deployments and queues are read, so the pause does not grow with their number.
-        session.patiently(|| session.copy_metadata(Metadata::All)).await;
+        session.retry_forever(|| session.copy_metadata(Metadata::All)).await;
         for _ in 0..CATCH_UP_PASSES_MAX {
             let began = Instant::now();
-            let pass = session.patiently(|| session.pass(true)).await;
+            let pass = session.retry_forever(|| session.pass(true)).await;
             session.check_findings(self.quiet_since)?;
             if pass.marks == 0 || began.elapsed() < self.pause_max / 2 {
                 return Ok(());
@@ -157,7 +157,7 @@ impl Attempt<'_> {
         self.advance(Phase::Paused, Phase::Sealed).await?;
         // A gateway acknowledges a change of the namespace only if it then sees an earlier phase.
         let fence = || async { Ok(session.ctx.data.fence_shards(&session.id, call_deadline()).await?) };
-        join(session.patiently(fence), session.patiently(|| session.refresh())).await;
+        join(session.retry_forever(fence), session.retry_forever(|| session.refresh())).await;
         self.empty_marks(obstacle).await
     }
 

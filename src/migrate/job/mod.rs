@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{Meta, MetaView};
 use bristlecone_engine::routing::{HistoryClient, NamespaceData, Router, VisibilityClient};
 use bristlecone_machine::reply;
@@ -49,7 +50,8 @@ pub const QUEUE_MARK: &str = "bristlecone-task-queue:";
 pub const DELETION_MARK: &str = "bristlecone-deletion:";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The pauses do not grow, because applications may be waiting for the step.
+pub(crate) const RETRY: RetryPolicy = RetryPolicy::constant("migration", Duration::from_millis(500));
 /// How much history all migrations together may read at a time, in KiB. It takes several times that when decoded.
 const HISTORY_KIB_MAX: u32 = 16 << 10;
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::session::Session;
 use super::writers::Suspect;
-use super::{Error, RETRY_PAUSE, Result};
+use super::{Error, RETRY, Result};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Counting the copies scans them all, so it is followed by a pause of this multiple of its duration.
@@ -141,14 +141,14 @@ impl Session<'_> {
     }
 
     /// Repeats a step of a sweep until it succeeds, so that a long sweep never has to start over.
-    pub async fn patiently<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> T {
+    pub async fn retry_forever<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> T {
         loop {
             let outcome = Box::pin(attempt()).await;
             self.note(Activity::Sweep, outcome.as_ref().err());
             if let Ok(value) = outcome {
                 return value;
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY.pause_after(1)).await;
         }
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::copier::{Delay, URGENT_CONCURRENCY};
 use super::report::{Activity, Board};
-use super::{Assignment, Context, Error, RETRY_PAUSE, Result, call_deadline};
+use super::{Assignment, Context, Error, RETRY, Result, call_deadline};
 use crate::source::{Metadata, Source};
 use crate::temporal::Client;
 use crate::throttled::{Throttled, User};
@@ -67,7 +67,7 @@ impl<'a> Session<'a> {
             let outcome = Box::pin(self.step(&mut failure)).await;
             self.note(Activity::Step, outcome.as_ref().err());
             if outcome.is_err() {
-                sleep(RETRY_PAUSE).await;
+                sleep(RETRY.pause_after(1)).await;
             }
         }
     }

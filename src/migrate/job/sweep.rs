@@ -70,7 +70,7 @@ impl Session<'_> {
             if let Some(request) = migration.cutover.filter(|request| request.finished.is_none()) {
                 return Compared { request, began };
             }
-            self.patiently(|| self.report()).await;
+            self.retry_forever(|| self.report()).await;
             let _ = timeout(pause, self.requested()).await;
         }
     }
@@ -85,12 +85,12 @@ impl Session<'_> {
         let began = self.ctx.clock.wall();
         let is_first = !self.board.lock().progress.is_first_pass_done;
         let is_empty = is_first && self.board.lock().progress.runs_copied == 0;
-        self.patiently(|| self.refresh()).await;
+        self.retry_forever(|| self.refresh()).await;
         self.count_runs().await;
         // Temporal's listings do not show that an open run has changed, or that a run was deleted.
         let (mut compared, mut after) = (BTreeSet::new(), Some(Bytes::new()));
         while let Some(position) = after {
-            let (runs, next) = self.patiently(|| self.copies(Copies::OpenRuns, position.clone())).await;
+            let (runs, next) = self.retry_forever(|| self.copies(Copies::OpenRuns, position.clone())).await;
             if compared.len() < COMPARED_MAX {
                 compared.extend(runs.iter().map(|run| xxh3_128(run.run_id.as_bytes())));
             }
@@ -107,9 +107,9 @@ impl Session<'_> {
         *self.closed_listed.lock() = Some(began);
         // A cutover copies all of them again.
         self.mark_schedules(true).await;
-        self.patiently(|| self.check_namespace()).await;
+        self.retry_forever(|| self.check_namespace()).await;
         if is_first {
-            self.patiently(|| self.pass(false)).await;
+            self.retry_forever(|| self.pass(false)).await;
         }
         self.count_copies().await;
         self.board.lock().progress.is_first_pass_done = true;
@@ -121,7 +121,7 @@ impl Session<'_> {
     pub async fn copy_listed(&self, listing: Listing, compared: BTreeSet<u128>, is_empty: bool) {
         let mut token = Some(Bytes::new());
         while let Some(position) = token {
-            let (runs, next) = self.patiently(|| self.listed(listing, position.clone())).await;
+            let (runs, next) = self.retry_forever(|| self.listed(listing, position.clone())).await;
             let mut by_workflow: BTreeMap<String, Vec<Listed>> = BTreeMap::new();
             for run in runs.into_iter().filter(|run| !compared.contains(&xxh3_128(run.run_id.as_bytes()))) {
                 by_workflow.entry(run.workflow_id.clone()).or_default().push(run);
@@ -138,7 +138,7 @@ impl Session<'_> {
             let known = if is_empty && index == 0 {
                 ImportProgress { next_event_id: 1, ..ImportProgress::default() }
             } else {
-                self.patiently(|| self.inspect(&entity, &run.run_id)).await
+                self.retry_forever(|| self.inspect(&entity, &run.run_id)).await
             };
             if !known.exists || known.is_unsettled || (known.is_open && run.close_time.is_some()) {
                 self.copy_or_mark(entity.clone(), vec![run.run_id], Some(known)).await;
@@ -149,8 +149,8 @@ impl Session<'_> {
     /// Marks the [schedules](Self::schedules). They have no version, so only a mark keeps an older copy from replacing
     /// a newer one.
     pub async fn mark_schedules(&self, only_unpaired: bool) {
-        let schedules = self.patiently(|| self.schedules(only_unpaired)).await;
-        let mark = |entity: EntityId| async move { self.patiently(|| self.mark(&entity, Vec::new())).await };
+        let schedules = self.retry_forever(|| self.schedules(only_unpaired)).await;
+        let mark = |entity: EntityId| async move { self.retry_forever(|| self.mark(&entity, Vec::new())).await };
         stream::iter(schedules).for_each_concurrent(URGENT_CONCURRENCY, mark).await;
     }
 
@@ -158,7 +158,7 @@ impl Session<'_> {
     async fn copy_or_mark(&self, entity: EntityId, named: Vec<String>, seen: Option<ImportProgress>) {
         let outcome = self.copy(&entity, named.clone(), 0, seen).await;
         if !outcome.is_ok_and(|copied| copied.unsettled.is_none()) {
-            self.patiently(|| self.mark(&entity, named.clone())).await;
+            self.retry_forever(|| self.mark(&entity, named.clone())).await;
         }
     }
 

@@ -31,12 +31,12 @@ impl Session<'_> {
     /// Makes the verification with this number, and records its result. It must follow a sweep, after which each of
     /// Temporal's runs is copied or marked.
     pub async fn verify(&self, attempt: u64, number: u64) {
-        self.patiently(|| self.pass(true)).await;
+        self.retry_forever(|| self.pass(true)).await;
         let refused = self.board.lock().refused.len() as u64;
         let mut result = Verification { number, runs_different: refused, ..Verification::default() };
         let (mut differences, mut after) = (Vec::new(), Some(Bytes::new()));
         while let Some(position) = after {
-            let (runs, next) = self.patiently(|| self.copies(Copies::Runs, position.clone())).await;
+            let (runs, next) = self.retry_forever(|| self.copies(Copies::Runs, position.clone())).await;
             let verdicts = stream::iter(runs).map(|run| self.verify_run(run));
             for verdict in verdicts.buffer_unordered(self.concurrency()).collect::<Vec<_>>().await {
                 match verdict {
@@ -52,8 +52,8 @@ impl Session<'_> {
             after = next;
         }
         self.board.lock().differences = differences;
-        self.patiently(|| self.report()).await;
-        self.patiently(|| self.change(attempt, Kind::Verified(result.clone()))).await;
+        self.retry_forever(|| self.report()).await;
+        self.retry_forever(|| self.change(attempt, Kind::Verified(result.clone()))).await;
     }
 
     async fn verify_run(&self, run: Visibility) -> Verdict {
@@ -64,7 +64,7 @@ impl Session<'_> {
                 outcome => outcome,
             }
         };
-        self.patiently(attempt).await
+        self.retry_forever(attempt).await
     }
 
     /// Compares one run, and marks it unless it is equal.

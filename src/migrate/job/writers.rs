@@ -23,7 +23,7 @@ use tonic::Code;
 use super::report::{Activity, LIST_MAX, found, shortened, time_of};
 use super::session::{LAG_NANOS_MAX, Session};
 use super::sweep::{PAUSE_FACTOR, PAUSE_MIN};
-use super::{Error, RETRY_PAUSE, Result, Writer};
+use super::{Error, RETRY, Result, Writer};
 use crate::source::{self, Listed, Listing};
 
 /// The most writes that wait to be checked. A direct writer among more will be seen again.
@@ -111,13 +111,13 @@ impl Session<'_> {
     }
 
     /// Like [`Self::confirm_writers`], but waits for a node that is slow or has just failed.
-    pub async fn judge_all_suspects(&self) -> Result<()> {
-        let deadline = Instant::now() + 3 * SILENCE_MAX;
+    pub async fn confirm_all_writers(&self) -> Result<()> {
+        let mut retries = RETRY.with_time_limit(3 * SILENCE_MAX).begin();
         while !self.confirm_writers().await {
-            if Instant::now() > deadline {
+            if !retries.has_next() {
                 return Err(Error::Failed("a running node does not say which calls it has forwarded".into()));
             }
-            sleep(RETRY_PAUSE).await;
+            retries.pause().await;
         }
         Ok(())
     }
@@ -160,7 +160,7 @@ impl Session<'_> {
             sleep_until(end.min(Instant::now() + (began.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN))).await;
         }
         self.note(Activity::Sweep, None);
-        self.judge_all_suspects().await?;
+        self.confirm_all_writers().await?;
         self.report().await?;
         self.advance(migration.attempt, Phase::Watching, Phase::Completed, String::new()).await
     }

@@ -1,6 +1,7 @@
 //! Restores what a namespace has outside its record: worker deployments, task queue configurations and limits.
 
 use anyhow::anyhow;
+use bristlecone_base::retry::is_transient;
 use bristlecone_engine::matching::LimitedQueue;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::deployments::NamespaceDeployments;
@@ -13,7 +14,6 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueConfig;
 
 use super::{Outcome, Restorer, retry};
 use crate::source::{Deployment, deployment_changes, queue_change};
-use crate::temporal::is_transient;
 
 impl Restorer<'_> {
     /// Gives the held namespace the settings that its origin has in `view`. Call it before runs are restored, so that
@@ -27,7 +27,7 @@ impl Restorer<'_> {
             let request = RecreateNamespaceRequest { namespace, change, ..RecreateNamespaceRequest::default() };
             match retry(async || self.admin.clone().recreate_namespace(request.clone()).await).await {
                 Ok(_) => {}
-                Err(status) if is_transient(&status) || std::error::Error::source(&status).is_some() => {
+                Err(status) if is_transient(&status) => {
                     return Err(anyhow!("cannot restore {subject}: {}; run the command again", status.message()));
                 }
                 Err(status) => (self.observer)(&subject, Outcome::Failed(status.message().to_owned())),

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_base::retry::is_too_large;
 use bristlecone_engine::routing::into_batches;
 use bristlecone_proto::temporal::api::common::v1::{DataBlob, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
@@ -20,7 +21,7 @@ use tonic::Status;
 
 use super::run::Ties;
 use super::{Error, Result, Run, Settings, Source, events, namespace, wire};
-use crate::temporal::{WORKFLOW_SERVICE, is_too_large};
+use crate::temporal::WORKFLOW_SERVICE;
 
 /// Temporal pages by count. The pages of a history above this size are kept short, to bound their memory.
 const LARGE_BYTES: i64 = 2 << 20;

@@ -54,11 +54,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_backup::agent::BackupAgent;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_control::doctor::Diagnoser;
 use bristlecone_control::node::ClusterControl;
 use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_engine::routing::{NamespaceData, Router, TaskDispatcher, VisibilityClient};
 use bristlecone_machine::reply;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{PeerCredentialsChange, SetMemberState, StopPhase, meta_call, peer_credentials_change};
 use bristlecone_proto::record::member::State;
 use bristlecone_storage::runtime::Clock;
@@ -119,6 +121,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a change is repeated while it meets elections or concurrent changes.
 const RETRY_TIME: Duration = Duration::from_secs(10);
+const RETRY: RetryPolicy =
+    RetryPolicy::constant("admin_change", Duration::from_millis(100)).with_time_limit(RETRY_TIME);
 /// Time reserved at the end of a call, so that a node can be removed even if it is slow to stop.
 const REMOVAL_RESERVE: Duration = Duration::from_secs(3);
 /// How long a node that removes itself lets its other calls finish first.
@@ -234,15 +238,10 @@ impl Admin {
     where
         F: Future<Output = Result<T>>,
     {
-        let until = deadline.min(Instant::now() + RETRY_TIME);
-        let may_retry = || Instant::now() + POLL_INTERVAL < until && !self.meta.lost_quorums().contains(META_GROUP);
-        loop {
-            match attempt().await {
-                Err(rejection) if rejection.code == reply::code::UNAVAILABLE && may_retry() => {}
-                outcome => return outcome,
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        let is_retryable = |rejection: &Rejection| {
+            rejection.code == reply::code::UNAVAILABLE && !self.meta.lost_quorums().contains(META_GROUP)
+        };
+        RETRY.begin().until(deadline).run(attempt, is_retryable).await
     }
 
     /// Waits until this node's map has the split of a shard's `generation`. Returns false if `deadline` comes first.
