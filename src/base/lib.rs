@@ -5,6 +5,7 @@ pub mod duration;
 pub mod in_flight;
 pub mod listen;
 pub mod live_charts;
+pub mod members;
 pub mod memory;
 pub mod node_health;
 pub mod platform;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bristlecone_archive::locations::ArchiveLocations;
 use bristlecone_base::live_charts::Statistics;
+use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::{Clocks, Disk, Health};
 use bristlecone_base::tls::ServerTls;
@@ -29,6 +30,7 @@ use bristlecone_proto::node::{
 };
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_raft::{Group, Groups};
+use futures::future::BoxFuture;
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -163,6 +165,11 @@ impl ClusterControl {
         self.ask_status(node_id, StatusRequest::default(), time).await
     }
 
+    /// Like [`ClusterControl::status_of`], for several members at once.
+    pub fn statuses_of(&self, nodes: Vec<u64>, time: Duration) -> BoxFuture<'_, Responses<StatusReply>> {
+        ask_members(nodes, |node| self.status_of(node, time))
+    }
+
     /// Like [`ClusterControl::status_of`], with the additions that `request` asks for.
     pub async fn ask_status(&self, node_id: u64, request: StatusRequest, time: Duration) -> Option<StatusReply> {
         if node_id == self.info.node_id {
@@ -205,7 +212,7 @@ impl ClusterControl {
         let (data_bytes, free_bytes) = disk.usage();
         let unready_reason = self.health.unready_reason();
         let view = self.router.meta();
-        let members = || view.present_members().map(|member| member.node_id);
+        let members = || view.present_nodes();
         let last_seen_ms = |node| Some((node, u64::try_from(self.last_seen(node)?.as_millis()).ok()?));
         let node = NodeStatus {
             node_id: info.node_id,

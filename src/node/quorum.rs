@@ -13,7 +13,6 @@ use bristlecone_base::node_health::quorum::Redundancy;
 use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name, voters_wanted};
 use bristlecone_proto::node::StopPhase;
 use bristlecone_storage::runtime::tick;
-use futures::future::join_all;
 use metrics::gauge;
 use tokio::time::Instant;
 
@@ -105,11 +104,10 @@ fn assess(ctx: &ReconcilerContext, view: &MetaView, live: &BTreeSet<u64>) -> BTr
 /// Returns the groups that the live peers lead. Such a leader may reach voters that this node does not. If it does not
 /// either, it soon stops reporting itself as the leader.
 async fn led_by_peers(ctx: &ReconcilerContext, live: &BTreeSet<u64>) -> BTreeSet<u64> {
-    let asked = live.iter().copied().filter(|node| *node != ctx.me).map(|node| async move {
-        let groups = ctx.control.status_of(node, STATUS_TIMEOUT).await.unwrap_or_default().groups;
-        groups.into_iter().filter(move |group| group.leader == node).map(|group| group.group_id)
-    });
-    join_all(asked).await.into_iter().flatten().collect()
+    let peers = live.iter().copied().filter(|node| *node != ctx.me).collect();
+    let reports = ctx.control.statuses_of(peers, STATUS_TIMEOUT).await.by_node;
+    let led = reports.iter().flat_map(|(node, status)| status.groups.iter().filter(|group| group.leader == *node));
+    led.map(|group| group.group_id).collect()
 }
 
 /// Logs the start or the end of an outage. It is not a warning while the whole cluster starts or stops.

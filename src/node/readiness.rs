@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::members::Responses;
 use bristlecone_base::node_health::quorum::Redundancy;
 use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_proto::node::StatusReply;
@@ -102,7 +103,7 @@ fn missing_quorum(ctx: &ReconcilerContext) -> Option<String> {
 /// Reports a lasting failure of the link with a leader, or with a majority. `failing` holds when each link failed.
 fn missing_link(ctx: &ReconcilerContext, failing: &mut BTreeMap<u64, Instant>) -> Option<String> {
     let view = ctx.meta.view();
-    let members = view.present_members().map(|member| member.node_id);
+    let members = view.present_nodes();
     let mut faults: BTreeMap<u64, String> = members.filter_map(|node| Some((node, link_fault(ctx, node)?))).collect();
     failing.retain(|node, _| faults.contains_key(node));
     faults.retain(|node, _| {
@@ -140,17 +141,17 @@ fn is_reached_by(ctx: &ReconcilerContext, node: u64) -> bool {
 
 /// Reports a working peer whose link with this node fails. A peer that has a problem of its own does not count, or a
 /// single one could keep a restarted cluster out of service.
-fn one_way_link(ctx: &ReconcilerContext, reports: &BTreeMap<u64, Option<StatusReply>>) -> Option<String> {
-    let others = reports.iter().filter(|(node, _)| **node != ctx.me).filter_map(|(_, it)| it.as_ref()?.node.as_ref());
+fn one_way_link(ctx: &ReconcilerContext, reports: &Responses<StatusReply>) -> Option<String> {
+    let others = reports.by_node.iter().filter(|(node, _)| **node != ctx.me).filter_map(|(_, it)| it.node.as_ref());
     let is_dialled_by_others = |node| others.clone().any(|peer| peer.ready && !peer.unreachable_peers.contains(&node));
     // A node that no peer reaches declines leadership, because it cannot confirm its clock. So does one that is drained
     // or was stalled lately, but only this node fails to connect to that one.
     let works =
         |node| !ctx.clocks.declines_leadership(node) || (ctx.peers.cannot_dial(node) && is_dialled_by_others(node));
-    reports.iter().find_map(|(&node, report)| match report {
-        Some(report) => link_fault(ctx, node).filter(|_| report.node.as_ref().is_some_and(|peer| peer.ready)),
-        None => (is_reached_by(ctx, node) && works(node))
-            .then(|| format!("it gets no response from node {node}, which is running")),
+    let mut ready = reports.by_node.iter().filter(|(_, report)| report.node.as_ref().is_some_and(|peer| peer.ready));
+    ready.find_map(|(node, _)| link_fault(ctx, *node)).or_else(|| {
+        let node = reports.silent.iter().find(|node| is_reached_by(ctx, **node) && works(**node))?;
+        Some(format!("it gets no response from node {node}, which is running"))
     })
 }
 
@@ -173,9 +174,8 @@ async fn lag(ctx: &ReconcilerContext) -> Option<String> {
     }
     // Just after a start, a silent peer may be one whose first connection is still on its way.
     let is_down = |node: &u64| ctx.peers.is_silent(*node) && ctx.peers.cannot_dial(*node);
-    let asked = view.present_members().map(|member| member.node_id).filter(|node| !is_down(node));
-    let ask = |node| async move { (node, ctx.control.status_of(node, STATUS_TIME).await) };
-    let reports = BTreeMap::from_iter(join_all(asked.map(ask)).await);
+    let asked = view.present_nodes().filter(|node| !is_down(node)).collect();
+    let reports = ctx.control.statuses_of(asked, STATUS_TIME).await;
     if let Some(fault) = one_way_link(ctx, &reports).filter(|_| !ctx.health.has_been_ready()) {
         return Some(fault);
     }
@@ -186,7 +186,7 @@ async fn replica_lag(
     ctx: &ReconcilerContext,
     group_id: u64,
     must_vote: bool,
-    reports: &BTreeMap<u64, Option<StatusReply>>,
+    reports: &Responses<StatusReply>,
 ) -> Option<String> {
     let name = group_name(group_id);
     // A replica remembers its leader across a restart, and on an idle cluster it is already at the leader's position.
@@ -195,7 +195,7 @@ async fn replica_lag(
     let Some((group, leader)) = group.zip(leader) else {
         return Some(format!("its replica of {name} has not heard from a leader"));
     };
-    let mut reported = reports.get(&leader).into_iter().flatten().flat_map(|status| &status.groups);
+    let mut reported = reports.by_node.get(&leader).into_iter().flat_map(|status| &status.groups);
     let Some(led) = reported.find(|status| status.group_id == group_id && status.leader == leader) else {
         return Some(format!("the leader of {name} has not reported its position"));
     };

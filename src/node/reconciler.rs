@@ -176,12 +176,12 @@ fn clock_quorum_members(ctx: &ReconcilerContext, view: &MetaView) -> usize {
     let counts = |node: &u64| {
         voters.is_empty() || voters.contains(node) || *node == ctx.me || ctx.clocks.last_reading_at(*node).is_some()
     };
-    view.present_members().map(|member| member.node_id).filter(counts).count()
+    view.present_nodes().filter(counts).count()
 }
 
 /// Returns the members that are not presumed down, including this node.
 pub(super) fn alive(ctx: &ReconcilerContext, view: &MetaView) -> BTreeSet<u64> {
-    let members = view.present_members().map(|member| member.node_id);
+    let members = view.present_nodes();
     members.filter(|node| *node == ctx.me || !ctx.peers.is_silent(*node)).collect()
 }
 

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_base::config::BackupSettings;
+use bristlecone_base::members::ask_members;
 use bristlecone_engine::metadata::backup::{restorable_periods, verify_interval};
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::admin::BackupStatusResponse;
 use bristlecone_proto::backup::{Damage, Describe, NodeReport, State, call};
 use bristlecone_storage::runtime::UnixNanos;
-use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::BackupAgent;
@@ -44,15 +44,13 @@ impl BackupAgent {
 
     /// Returns the ids of all members.
     pub fn members(&self) -> Vec<u64> {
-        self.ctx.meta.view().present_members().map(|member| member.node_id).collect()
+        self.ctx.meta.view().present_nodes().collect()
     }
 
     async fn reports(&self) -> BTreeMap<u64, NodeReport> {
         let deadline = Instant::now() + REPORT_TIMEOUT;
-        let asked = self.members().into_iter().map(|node| async move {
-            Some((node, self.ask(node, call::Kind::Describe(Describe {}), deadline).await.ok()?.report?))
-        });
-        join_all(asked).await.into_iter().flatten().collect()
+        let ask = |node| async move { self.ask(node, call::Kind::Describe(Describe {}), deadline).await.ok()?.report };
+        ask_members(self.members(), ask).await.by_node
     }
 }
 

@@ -98,7 +98,7 @@ impl Session<'_> {
     async fn hand_over(&self) {
         let (ctx, key_id) = (self.agent.context(), &self.target.key_id);
         let has_key = |report: &NodeReport| key_id.is_empty() || report.key_ids.contains(key_id);
-        let mut able = self.agent.ask_members(&self.target.uri, "", Instant::now() + PROBE_TIMEOUT).await.able;
+        let mut able = self.agent.check_access(&self.target.uri, "", Instant::now() + PROBE_TIMEOUT).await.able;
         let (group, voters) = (ctx.meta.group(), ctx.meta.group().status().voters);
         able.retain(|node, report| has_key(report) && voters.contains(node));
         // The choice is random, because a node that declines leadership may hand it back.

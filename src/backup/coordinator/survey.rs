@@ -126,7 +126,7 @@ pub(super) fn positions<'a>(groups: impl Iterator<Item = &'a LedGroup>) -> Posit
 pub(super) fn replicas(view: &MetaView, group_id: u64) -> Vec<u64> {
     match view.shard_or_parent(group_id) {
         Some(shard) => shard.replicas.clone(),
-        None => view.present_members().map(|member| member.node_id).collect(),
+        None => view.present_nodes().collect(),
     }
 }
 

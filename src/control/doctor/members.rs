@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_base::node_health::Clocks;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_engine::routing::{Result, Router};
@@ -53,13 +54,15 @@ impl Diagnoser {
     /// Returns the measurements of each member that responds in time.
     pub async fn measure_all(&self, deadline: Instant) -> DiagnoseResponse {
         let deadline = deadline.min(Instant::now() + MEASURE_TIMEOUT);
-        let asked = self.members().into_iter().map(|node| async move { (node, self.measure(node, deadline).await) });
-        let mut response = DiagnoseResponse::default();
-        for (node, outcome) in join_all(asked).await {
+        let measure = |node| async move {
+            Some(self.measure(node, deadline).await).filter(|outcome| !matches!(outcome, Err(Missing::Silent)))
+        };
+        let Responses { by_node, silent } = ask_members(self.members(), measure).await;
+        let mut response = DiagnoseResponse { silent: Vec::from_iter(silent), ..DiagnoseResponse::default() };
+        for (node, outcome) in by_node {
             match outcome {
                 Ok(measurements) => drop(response.nodes.insert(node, measurements)),
-                Err(Missing::Silent) => response.silent.push(node),
-                Err(Missing::Unsupported) => response.unsupported.push(node),
+                Err(_) => response.unsupported.push(node),
             }
         }
         response
@@ -98,7 +101,7 @@ impl Diagnoser {
     }
 
     fn members(&self) -> Vec<u64> {
-        self.router.meta().present_members().map(|member| member.node_id).collect()
+        self.router.meta().present_nodes().collect()
     }
 
     async fn measure(&self, node: u64, deadline: Instant) -> std::result::Result<Measurements, Missing> {

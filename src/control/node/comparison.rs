@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bristlecone_base::members::ask_members;
 use bristlecone_engine::metadata::{META_GROUP, group_name, slots};
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
@@ -23,7 +24,7 @@ use bristlecone_proto::node::{Done, HashRows, RepairReplica, RowHash, request, r
 use bristlecone_proto::record::{Divergence, Shard};
 use bristlecone_raft::RowDigest;
 use bristlecone_storage::state::{KeyRange, keys};
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use metrics::counter;
 use tokio::time::Instant;
 
@@ -81,7 +82,7 @@ impl ClusterControl {
         let view = self.router.meta();
         let (nodes, generation, rest) = match view.shard(group_id) {
             Some(shard) => (shard.replicas.clone(), Some(shard.generation), range.within(&keys_of(shard))),
-            None if group_id == META_GROUP => (view.present_members().map(|it| it.node_id).collect(), None, range),
+            None if group_id == META_GROUP => (view.present_nodes().collect(), None, range),
             None => return Err(reply::not_found(format!("the cluster has no group {group_id}"))),
         };
         Ok(Comparison {
@@ -229,8 +230,7 @@ impl Comparison<'_> {
     async fn ask_all(&mut self, index: u64) -> BTreeMap<u64, RowHash> {
         let (control, KeyRange { start, end }) = (self.control, self.rest.clone());
         let request = HashRows { group_id: self.group_id, index, start, end, bytes_max: STEP_BYTES };
-        let asked: Vec<_> = self.nodes.iter().map(|node| ask(control, *node, request.clone())).collect();
-        let replies = join_all(asked).await.into_iter().flatten().collect();
+        let replies = ask_members(self.nodes.clone(), |node| ask(control, node, request.clone())).await.by_node;
         self.skip_all_but(&replies);
         replies
     }
@@ -298,16 +298,16 @@ fn keys_of(shard: &Shard) -> KeyRange {
     keys::slot_range(owned.start, owned.end)
 }
 
-async fn ask(control: &ClusterControl, node: u64, request: HashRows) -> Option<(u64, RowHash)> {
+async fn ask(control: &ClusterControl, node: u64, request: HashRows) -> Option<RowHash> {
     if node == control.info.node_id {
-        return Some((node, control.hash_rows(request).await.ok()?));
+        return control.hash_rows(request).await.ok();
     }
     let peers = control.router.peers();
     if peers.is_silent(node) {
         return None;
     }
     match peers.ask(node, request::Kind::HashRows(request), Instant::now() + CALL_TIMEOUT).await.ok()?? {
-        response::Kind::RowHash(reply) => Some((node, reply)),
+        response::Kind::RowHash(reply) => Some(reply),
         _ => None,
     }
 }

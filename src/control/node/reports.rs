@@ -7,7 +7,7 @@ use bristlecone_engine::metadata::placement::{Observed, ObservedNode, ObservedSh
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_proto::node::{NodeStatus, StatusReply};
 use bristlecone_proto::raft::GroupStatus;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 
 use super::ClusterControl;
 use crate::cluster_status::silence;
@@ -30,11 +30,10 @@ impl ClusterControl {
     pub fn reports(&self, time: Duration) -> BoxFuture<'_, Reports> {
         Box::pin(async move {
             let (me, peers) = (self.info.node_id, self.router.peers());
-            let mut members: Vec<u64> = self.router.meta().present_members().map(|member| member.node_id).collect();
+            let mut members: Vec<u64> = self.router.meta().present_nodes().collect();
             let expected = members.iter().copied().filter(|node| peers.heard_within(*node, RETURN_GRACE)).collect();
             members.retain(|node| *node == me || !peers.is_silent(*node));
-            let ask = |node| async move { Some((node, self.status_of(node, time).await?)) };
-            Reports::new(join_all(members.into_iter().map(ask)).await.into_iter().flatten().collect(), expected)
+            Reports::new(self.statuses_of(members, time).await.by_node, expected)
         })
     }
 }
@@ -54,7 +53,7 @@ impl Reports {
         // A node that is starting or repairing its store responds before it can take a replica.
         let can_receive = |node: &&NodeStatus| !node.stopping && self.groups.contains_key(&(META_GROUP, node.node_id));
         let live: BTreeSet<u64> = self.statuses().filter(can_receive).map(|node| node.node_id).collect();
-        let absent = view.present_members().map(|member| member.node_id).filter(|node| !live.contains(node));
+        let absent = view.present_nodes().filter(|node| !live.contains(node));
         let resources = |node: &NodeStatus| {
             let NodeStatus { node_id, cores, disk_bytes, free_bytes, is_development, .. } = *node;
             (node_id, ObservedNode { cores, disk_bytes, free_bytes, is_development })

@@ -45,7 +45,7 @@ pub fn first(queue: &QueueKey, live: &[u64], topology: Option<&Topology>) -> Opt
 impl Topology {
     /// Returns the topology in `view`, or `None` if the cluster's feature level does not allow its use.
     pub fn of(view: &MetaView) -> Option<Self> {
-        let members = view.present_members().map(|member| member.node_id);
+        let members = view.present_nodes();
         view.has_feature(Feature::BrokerScaling).then(|| Self::new(members, &Domains::of(view)))
     }
 

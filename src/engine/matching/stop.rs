@@ -15,11 +15,11 @@
 use std::time::Duration;
 
 use bristlecone_base::in_flight::wait_until;
+use bristlecone_base::members::ask_members;
 use bristlecone_base::node_health::quorum::{Redundancy, is_far_behind};
 use bristlecone_proto::node::{Done, StopPhase, request};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_storage::planted;
-use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::rendezvous::Topology;
@@ -162,18 +162,19 @@ impl Queues {
     async fn call_peers(&self, kind: request::Kind) {
         let deadline = Instant::now() + CLAIM_TIMEOUT * 2;
         let live = self.inner.members.read().live.clone();
-        let others = live.into_iter().filter(|node| *node != self.inner.me).map(|node| {
+        let others = live.into_iter().filter(|node| *node != self.inner.me);
+        let ask = |node| {
             let response = self.inner.peers.ask(node, kind.clone(), deadline);
             async move {
                 // A crashed or hung member delays the stop only until it is detected as silent.
                 tokio::select! {
                     biased;
-                    _ = response => {}
-                    () = wait_until(|| self.inner.peers.is_silent(node)) => {}
+                    response = response => response.ok().map(drop),
+                    () = wait_until(|| self.inner.peers.is_silent(node)) => None,
                 }
             }
-        });
-        join_all(others).await;
+        };
+        ask_members(others, ask).await;
     }
 }
 

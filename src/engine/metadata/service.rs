@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use bristlecone_base::members::ask_members;
 use bristlecone_base::node_health::quorum::LostQuorums;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{Done, MetaCall, MetaReply, meta_call, request, response};
@@ -309,22 +311,20 @@ impl Meta {
     async fn await_propagation(&self, index: u64, deadline: Instant) {
         let wait = PROPAGATION_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
         let until = Instant::now() + wait;
-        let members: Vec<u64> = self.view().present_members().map(|m| m.node_id).filter(|n| *n != self.me).collect();
-        let others = members.into_iter().map(|node| self.await_remote_index(node, index, until));
-        futures::future::join(self.await_index(index, wait), futures::future::join_all(others)).await;
+        let members: Vec<u64> = self.view().present_nodes().filter(|n| *n != self.me).collect();
+        let others = ask_members(members, |node| self.await_remote_index(node, index, until));
+        let silent = futures::future::join(self.await_index(index, wait), others).await.1.silent;
+        if !silent.is_empty() {
+            tracing::debug!(?silent, "failed to confirm that all members have applied a metadata change");
+        }
     }
 
     /// Waits until a member has applied entry `index` or has gone silent. Failed calls are retried, because messages
     /// from a node that just started can arrive before it accepts calls.
-    async fn await_remote_index(&self, node: u64, index: u64, until: Instant) {
-        loop {
-            let Err(error) = self.peers.ask(node, request::Kind::AwaitMetaIndex(index), until).await else { return };
-            if !self.peers.heard_lately(node) || Instant::now() + RETRY_PAUSE > until {
-                tracing::debug!(peer = node, %error, "failed to confirm that a member applied a metadata change");
-                return;
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
+    async fn await_remote_index(&self, node: u64, index: u64, until: Instant) -> Option<()> {
+        let ask = || self.peers.ask(node, request::Kind::AwaitMetaIndex(index), until);
+        let retries = RetryPolicy::constant("metadata_propagation", RETRY_PAUSE).begin().until(until);
+        retries.run(ask, |_| self.peers.heard_lately(node)).await.ok().map(drop)
     }
 }
 

@@ -202,6 +202,11 @@ impl MetaView {
         self.members().filter(|member| member.state() != record::member::State::Removed)
     }
 
+    /// Returns the node ids of [`MetaView::present_members`].
+    pub fn present_nodes(&self) -> impl Iterator<Item = u64> {
+        self.present_members().map(|member| member.node_id)
+    }
+
     /// Returns all shards, ordered by group id.
     pub fn shards(&self) -> impl Iterator<Item = &Arc<record::Shard>> {
         self.shards.values()

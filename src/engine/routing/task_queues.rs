@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use bristlecone_base::members::{ask_members, name_nodes};
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::time::{UnixNanos, nanos};
 use bristlecone_machine::versioning::version_or_empty;
 use bristlecone_proto::Feature;
@@ -24,8 +26,7 @@ use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::Slot;
-use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::errors::{overloaded, unavailable, unexpected_response};
 use super::fan_out::{divide, fan_out, owned_slots};
@@ -42,7 +43,7 @@ const SHARDS_AT_ONCE: usize = 16;
 const ACTOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a broker may take to respond, before the brokers are chosen and asked again.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
-const BROKER_RETRY_PAUSE: Duration = Duration::from_millis(100);
+const BROKER_RETRY: RetryPolicy = RetryPolicy::constant("task_queue_list", Duration::from_millis(100));
 /// A queue whose oldest task has waited for this many nanoseconds is behind.
 const BEHIND: UnixNanos = 60_000_000_000;
 /// A worker's heartbeat counts for this many nanoseconds. SDKs send one every minute, with the time of their own clock.
@@ -103,19 +104,18 @@ impl NamespaceData {
 
     /// Asks all brokers. If one has failed, this waits until the others have taken over its polls.
     async fn queues_of_brokers(&self, selection: &QueueSelection, deadline: Instant) -> Result<Vec<QueuePage>> {
-        loop {
-            if let Some(brokers) = self.queues.settled_brokers() {
-                let until = deadline.min(Instant::now() + BROKER_TIMEOUT);
-                let pages = join_all(brokers.into_iter().map(|node| self.queues_of_node(node, selection, until))).await;
-                if let Some(pages) = pages.into_iter().collect() {
-                    return Ok(pages);
-                }
+        let attempt = || async {
+            let unsettled = || unavailable("the pollers of task queues are moving between nodes; retry");
+            let brokers = self.queues.settled_brokers().ok_or_else(unsettled)?;
+            let until = deadline.min(Instant::now() + BROKER_TIMEOUT);
+            let pages = ask_members(brokers, |node| self.queues_of_node(node, selection, until)).await;
+            if !pages.silent.is_empty() {
+                let nodes = name_nodes(&pages.silent);
+                return Err(unavailable(&format!("{nodes} did not report the pollers of task queues; retry")));
             }
-            if Instant::now() + BROKER_RETRY_PAUSE >= deadline {
-                return Err(unavailable("a node has not reported the pollers of its task queues; retry"));
-            }
-            sleep(BROKER_RETRY_PAUSE).await;
-        }
+            Ok(pages.by_node.into_values().collect())
+        };
+        BROKER_RETRY.begin().until(deadline).run(attempt, |_| true).await
     }
 
     async fn queues_of_node(&self, node: u64, selection: &QueueSelection, deadline: Instant) -> Option<QueuePage> {

@@ -3,12 +3,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use bristlecone_base::members::ask_members;
 use bristlecone_base::memory::{self, Account, Charge, Priority, Tenant, weigh};
 use bristlecone_machine::reply;
 use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, TaskKind, WorkerShutdown, request, response};
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_proto::temporal::api::workflowservice::v1::ShutdownWorkerRequest;
+use futures::FutureExt;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -142,12 +144,11 @@ impl WorkerRegistry {
             identity: request.identity,
             kinds,
         };
-        let others = self.other_members().into_iter().map(|node| {
+        let others = ask_members(self.other_members(), |node| {
             let request =
                 Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::WorkerShutdown(shut.clone())) };
-            self.router.peers().call(node, request, PEER_TIMEOUT)
+            self.router.peers().call(node, request, PEER_TIMEOUT).map(|response| response.ok().map(drop))
         });
-        let others = futures::future::join_all(others);
         self.serve_worker_shutdown(&shut);
         // On a node that does not respond, the polls simply expire.
         drop(others.await);
@@ -190,6 +191,6 @@ impl WorkerRegistry {
     /// Returns the ids of all members except this node.
     fn other_members(&self) -> Vec<u64> {
         let me = self.router.node_id();
-        self.router.meta().present_members().map(|member| member.node_id).filter(|node| *node != me).collect()
+        self.router.meta().present_nodes().filter(|node| *node != me).collect()
     }
 }

@@ -112,7 +112,8 @@ impl Session<'_> {
 
     /// Writes the progress and the findings to the record, if they have changed.
     pub async fn report(&self) -> Result<()> {
-        self.confirm_writers().await;
+        // After a failure, the next report has the suspects checked again.
+        drop(self.confirm_writers().await);
         let migration = self.migration();
         let (report, lasting_error) = {
             let board = self.board.lock();

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bristlecone_base::members::{Responses, ask_members, name_nodes};
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::migration::{AskGateway, GatewayReply, Migration, Phase, finding};
@@ -15,9 +16,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
-use futures::future::join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tonic::Code;
 
 use super::report::{Activity, LIST_MAX, found, shortened, time_of};
@@ -68,25 +68,29 @@ impl Session<'_> {
         }
     }
 
-    /// Reports the suspects for which no node has forwarded a call. Returns false, and keeps them all, if a node
-    /// that may still be running has not responded.
-    pub async fn confirm_writers(&self) -> bool {
+    /// Reports the suspects for which no node has forwarded a call. Fails, and keeps them all, if a node that may
+    /// still be running has not responded.
+    pub async fn confirm_writers(&self) -> Result<()> {
         let writers: Vec<[u64; 2]> = self.board.lock().suspects.keys().copied().collect();
         if writers.is_empty() {
-            return true;
+            return Ok(());
         }
         let ask = AskGateway { namespace_id: self.id.clone(), writers: writers.concat(), ..AskGateway::default() };
-        let replies = self.ask_gateways(ask, ASK_TIMEOUT).await;
-        let (now, mut forwarded, mut known_since) = (self.ctx.clock.wall(), BTreeSet::new(), 0);
-        for (node_id, reply) in replies {
-            let unknown_until = match reply {
-                Some(reply) => {
-                    forwarded.extend(reply.writers);
-                    Some(Duration::from_millis(reply.memory_ms))
-                }
-                None if self.ctx.router.peers().heard_within(node_id, SILENCE_MAX) => return false,
-                None => self.ctx.router.peers().last_heard(node_id).map(|time| time.elapsed()),
-            };
+        let Responses { by_node, silent } = self.ask_gateways(ask, ASK_TIMEOUT).await;
+        let peers = self.ctx.router.peers();
+        let running: BTreeSet<u64> =
+            silent.iter().copied().filter(|node| peers.heard_within(*node, SILENCE_MAX)).collect();
+        if !running.is_empty() {
+            return Err(Error::Failed(format!(
+                "{} did not report the calls forwarded to Temporal",
+                name_nodes(&running)
+            )));
+        }
+        let forwarded: BTreeSet<u64> = by_node.values().flat_map(|reply| &reply.writers).copied().collect();
+        let remembered = by_node.values().map(|reply| Some(Duration::from_millis(reply.memory_ms)));
+        let silences = silent.iter().map(|node| peers.last_heard(*node).map(|time| time.elapsed()));
+        let (now, mut known_since) = (self.ctx.clock.wall(), 0);
+        for unknown_until in remembered.chain(silences) {
             let age = unknown_until.and_then(|age| i64::try_from(age.as_nanos()).ok()).unwrap_or(i64::MAX);
             known_since = now.saturating_sub(age).saturating_add(SLACK_NANOS).max(known_since);
         }
@@ -107,40 +111,33 @@ impl Session<'_> {
         board.writers.sort_by_key(|writer| std::cmp::Reverse(time_of(writer)));
         let mut subjects = BTreeSet::new();
         board.writers.retain(|writer| subjects.len() < LIST_MAX && subjects.insert(writer.subject.clone()));
-        true
+        Ok(())
     }
 
     /// Like [`Self::confirm_writers`], but waits for a node that is slow or has just failed.
     pub async fn confirm_all_writers(&self) -> Result<()> {
-        let mut retries = RETRY.with_time_limit(3 * SILENCE_MAX).begin();
-        while !self.confirm_writers().await {
-            if !retries.has_next() {
-                return Err(Error::Failed("a running node does not say which calls it has forwarded".into()));
-            }
-            retries.pause().await;
-        }
-        Ok(())
+        RETRY.with_time_limit(3 * SILENCE_MAX).begin().run(|| self.confirm_writers(), |_| true).await
     }
 
-    /// Asks all members about their forwarded calls. One that is silent or late has no reply.
-    pub async fn ask_gateways(&self, ask: AskGateway, timeout: Duration) -> Vec<(u64, Option<GatewayReply>)> {
-        let members: Vec<u64> = self.ctx.meta.view().present_members().map(|member| member.node_id).collect();
+    /// Asks all members about their forwarded calls.
+    pub async fn ask_gateways(&self, ask: AskGateway, timeout: Duration) -> Responses<GatewayReply> {
+        let members: Vec<u64> = self.ctx.meta.view().present_nodes().collect();
         let deadline = Instant::now() + timeout;
-        join_all(members.into_iter().map(|node_id| self.ask_gateway(node_id, ask.clone(), deadline))).await
+        ask_members(members, |node_id| self.ask_gateway(node_id, ask.clone(), deadline)).await
     }
 
-    async fn ask_gateway(&self, node_id: u64, ask: AskGateway, deadline: Instant) -> (u64, Option<GatewayReply>) {
+    async fn ask_gateway(&self, node_id: u64, ask: AskGateway, deadline: Instant) -> Option<GatewayReply> {
         let peers = self.ctx.router.peers();
         if node_id == self.ctx.router.node_id() {
-            return (node_id, Some(self.ctx.meta.serve_gateway(ask, deadline).await));
+            return Some(self.ctx.meta.serve_gateway(ask, deadline).await);
         }
         if peers.heard_lately(node_id)
             && let Ok(Some(response::Kind::Gateway(reply))) =
                 peers.ask(node_id, request::Kind::AskGateway(ask), deadline).await
         {
-            return (node_id, Some(reply));
+            return Some(reply);
         }
-        (node_id, None)
+        None
     }
 
     /// Looks for writes that this cluster lacks until the time to watch has passed, and then ends the migration.

@@ -181,7 +181,7 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
     let (planned_voters, planned_members) = if group.id() == META_GROUP {
         let voters: BTreeSet<u64> = status.voters.iter().copied().collect();
         let voters = placement::meta_voters(&view, ctx.me, &voters, &ready, &ctx.lost.lock());
-        (voters, view.present_members().map(|member| member.node_id).collect())
+        (voters, view.present_nodes().collect())
     } else {
         (placement::planned_voters(shard?), placement::planned_voters(shard?))
     };

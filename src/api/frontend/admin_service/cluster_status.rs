@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bristlecone_backup::agent::current_as_of;
 use bristlecone_base::live_charts::History;
+use bristlecone_base::members::ask_members;
 use bristlecone_control::cluster_status::{self, ClusterView};
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::time::{nanos, timestamp};
@@ -20,7 +21,7 @@ use bristlecone_proto::node::{StatusReply, StatusRequest};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState;
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::join;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -75,13 +76,12 @@ pub(crate) async fn cluster_status(admin: &Admin, request: ClusterStatusRequest)
 /// Asks all members for their status, and for their new samples if `history` is given.
 async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
     let (asked, time, view) = (Instant::now(), admin.clock.wall(), admin.meta.view());
-    let replies = join_all(view.present_members().map(|member| ask(admin, member.node_id, history)));
+    let replies = ask_members(view.present_nodes(), |node| ask(admin, node, history));
     let (replies, backup) = join(replies, admin.backup.status()).await;
     let last_seen = view.members().filter_map(|member| {
         let elapsed = admin.control.last_seen(member.node_id)?;
         Some((member.node_id, u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)))
     });
-    let failures = view.present_members().map(|member| member.node_id);
     let mut status = ClusterStatusResponse {
         // The token signing key is secret.
         cluster: Some(record::Cluster {
@@ -91,10 +91,11 @@ async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
         }),
         members: view.members().map(|member| (**member).clone()).collect(),
         shards: view.shards().map(|shard| (**shard).clone()).collect(),
-        nodes: replies.into_iter().flatten().collect(),
+        nodes: replies.by_node,
         answered_by: admin.control.node().node_id,
         last_seen_ms: last_seen.collect(),
-        connection_failures: failures
+        connection_failures: view
+            .present_nodes()
             .filter_map(|node| Some((node, admin.control.connection_failure(node)?)))
             .collect(),
         time: Some(timestamp(time)),
@@ -110,13 +111,13 @@ async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
     Report { asked, status, overview }
 }
 
-async fn ask(admin: &Admin, node_id: u64, history: Option<&Mutex<History>>) -> Option<(u64, StatusReply)> {
+async fn ask(admin: &Admin, node_id: u64, history: Option<&Mutex<History>>) -> Option<StatusReply> {
     let request = StatusRequest { samples_from: history.map(|history| history.lock().cursor(node_id)) };
     let mut reply = admin.control.ask_status(node_id, request, STATUS_TIMEOUT).await?;
     if let (Some(history), Some(samples)) = (history, reply.samples.take()) {
         history.lock().add(node_id, samples);
     }
-    Some((node_id, reply))
+    Some(reply)
 }
 
 fn backup_summary(backup: &BackupStatusResponse) -> Option<BackupSummary> {

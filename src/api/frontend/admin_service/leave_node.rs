@@ -6,7 +6,6 @@ use bristlecone_proto::admin::leave_node_request::Step;
 use bristlecone_proto::admin::{LeaveNodeRequest, LeaveNodeResponse};
 use bristlecone_proto::node::{SetMemberState, meta_call};
 use bristlecone_proto::record::member::State;
-use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::quorum::Survey;
@@ -84,14 +83,12 @@ async fn replicas_on(admin: &Admin, node_id: u64) -> u32 {
     // Ask the leader of every group, including the meta group, because only a leader knows that its group no longer
     // needs the node. Silence proves nothing: the node may be briefly unresponsive while it holds data that a group
     // depends on, and a removal cannot be undone.
-    let members = view.present_members().map(|member| member.node_id);
-    let asked = members.map(|member| async move { (member, admin.control.status_of(member, STATUS_TIMEOUT).await) });
-    let reports = join_all(asked).await;
+    let reports = admin.control.statuses_of(view.present_nodes().collect(), STATUS_TIMEOUT).await.by_node;
     let is_independent_of_node = |group_id: u64| {
         reports.iter().any(|(member, status)| {
             status
+                .groups
                 .iter()
-                .flat_map(|status| &status.groups)
                 .any(|group| group.group_id == group_id && group.leader == *member && !group.voters.contains(&node_id))
         })
     };

@@ -11,7 +11,6 @@ use bristlecone_base::node_health::quorum::voter_sets;
 use bristlecone_engine::metadata::{META_GROUP, placement};
 use bristlecone_proto::node::NodeStatus;
 use bristlecone_proto::raft::GroupStatus;
-use futures::future::join_all;
 
 use super::Admin;
 
@@ -33,11 +32,8 @@ impl Survey {
     /// Collects the status of all members.
     pub(super) async fn take(admin: &Admin) -> Self {
         let view = admin.meta.view();
-        let asked = view.present_members().map(|member| member.node_id).map(|node| async move {
-            admin.control.status_of(node, REPORT_TIMEOUT).await.map(|status| (node, status))
-        });
-        let replies: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-        let nodes = replies.iter().filter_map(|(_, status)| status.node.clone()).collect();
+        let replies = admin.control.statuses_of(view.present_nodes().collect(), REPORT_TIMEOUT).await.by_node;
+        let nodes = replies.values().filter_map(|status| status.node.clone()).collect();
         let reports = replies.into_iter().map(|(node, status)| (node, status.groups)).collect();
         let shards = view.shards().map(|shard| (shard.group_id, Vec::from_iter(placement::planned_voters(shard))));
         Self { reports, nodes, placements: shards.chain([(META_GROUP, Vec::new())]).collect() }

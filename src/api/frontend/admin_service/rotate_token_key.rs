@@ -32,7 +32,7 @@ pub(crate) async fn rotate_token_key(
     admin.meta.call(step(None), deadline).await?;
     admin.meta.catch_up().await?;
     let (view, applied_by) = (admin.meta.view(), deadline.min(Instant::now() + APPLY_TIMEOUT));
-    let members: Vec<u64> = view.present_members().map(|member| member.node_id).collect();
+    let members: Vec<u64> = view.present_nodes().collect();
     for node_id in members {
         while !has_applied(admin, node_id, view.index).await {
             if Instant::now() >= applied_by {

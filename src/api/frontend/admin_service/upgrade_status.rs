@@ -2,15 +2,17 @@
 
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::admin::{MemberLevels, UpgradeStatusResponse};
+use bristlecone_proto::node::StatusReply;
 use bristlecone_proto::record::Member;
 use bristlecone_storage::planted;
-use futures::future::join_all;
 
 use super::{Admin, Result, STATUS_TIMEOUT};
 
 pub(crate) async fn upgrade_status(admin: &Admin) -> Result<UpgradeStatusResponse> {
     let view = admin.meta.view();
-    let members = join_all(view.present_members().map(|member| levels_of(admin, member))).await;
+    let mut reports = admin.control.statuses_of(view.present_nodes().collect(), STATUS_TIMEOUT).await.by_node;
+    let members: Vec<_> =
+        view.present_members().map(|member| levels_of(member, reports.remove(&member.node_id))).collect();
     let feature_level = view.cluster.feature_level;
     // Take the highest level of any member, so that the result does not depend on which node is asked.
     let target_level = members.iter().map(|member| member.feature_level_max).fold(feature_level, u32::max);
@@ -19,8 +21,8 @@ pub(crate) async fn upgrade_status(admin: &Admin) -> Result<UpgradeStatusRespons
     Ok(UpgradeStatusResponse { feature_level, target_level, members, blockers })
 }
 
-/// Asks a member for its levels, and falls back to its record if it does not respond.
-async fn levels_of(admin: &Admin, member: &Member) -> MemberLevels {
+/// Returns the levels that a member has reported, or those of its record if it has not responded.
+fn levels_of(member: &Member, report: Option<StatusReply>) -> MemberLevels {
     let recorded = MemberLevels {
         node_id: member.node_id,
         name: member.name.clone(),
@@ -29,7 +31,7 @@ async fn levels_of(admin: &Admin, member: &Member) -> MemberLevels {
         feature_level_max: member.feature_level_max,
         feature_level_locked: None,
     };
-    match admin.control.status_of(member.node_id, STATUS_TIMEOUT).await.and_then(|status| status.node) {
+    match report.and_then(|status| status.node) {
         Some(node) => MemberLevels {
             version: node.version,
             feature_level_min: node.feature_level_min,

@@ -21,7 +21,7 @@ pub fn meta_voters(
     lost: &BTreeSet<u64>,
 ) -> BTreeSet<u64> {
     let domains = Domains::of(view);
-    let members = || view.present_members().map(|member| member.node_id);
+    let members = || view.present_nodes();
     let is_candidate = |node: &u64| voters.contains(node) || (view.keeps_replicas(*node) && ready.contains(node));
     let mut candidates: Vec<u64> = members().filter(is_candidate).collect();
     let count = meta_voter_count(members().filter(|node| view.keeps_replicas(*node)).count().min(candidates.len()));

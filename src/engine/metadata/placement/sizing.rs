@@ -141,7 +141,7 @@ fn is_enabled(plan: &Plan<'_>) -> bool {
 
 /// Returns the number of nodes that may lead, or `None` while a member is leaving or restarting.
 fn steady_nodes(plan: &Plan<'_>) -> Option<u32> {
-    let members = || plan.view.present_members().map(|member| member.node_id);
+    let members = || plan.view.present_nodes();
     let is_restarting = |node: u64| !plan.is_live(node) && plan.observed.expected.contains(&node);
     if members().any(|node| plan.view.state_of(node) == State::Leaving || is_restarting(node)) {
         return None;
