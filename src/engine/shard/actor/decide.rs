@@ -7,57 +7,33 @@ mod large;
 mod query;
 mod readers;
 mod soft;
+mod step;
 
 use std::time::Duration;
 
 use bristlecone_machine as machine;
 use bristlecone_machine::input::{Class, Properties};
-use bristlecone_machine::{Entity, Row, SoftStartedTask, StepContext, reply};
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
-use bristlecone_proto::entity::{EntityId, Input, Reply, input};
+use bristlecone_proto::entity::{EntityId, Input, input};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
-use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
 use super::Actor;
-use crate::loader::WrittenHistory;
 use crate::metadata::NamespaceEntry;
 use crate::shard::cache::Turn;
 use crate::shard::delivery::PAGE_EVENTS;
-use crate::shard::due_calls::{Destination, NewCall};
-use crate::shard::due_runs::DueChange;
 use crate::shard::erase::Target;
-use crate::shard::freshness::Lookup;
 use crate::shard::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage, explicit_run, is_wake, reject};
-use crate::shard::metrics::{BatchMetrics, Transition};
 use crate::shard::queries::{HistoryWaiter, WaitingQuery};
 use crate::shard::traced::RequestTrace;
-use crate::shard::{CallError, EntityKey, memory, updates};
+use crate::shard::{CallError, EntityKey};
 
 /// Delay before retrying a failed wake.
 const WAKE_RETRY_NANOS: i64 = 1_000_000_000;
 /// The delay if it failed for lack of room, which affects all runs of a namespace at once.
 const WAKE_RETRY_NANOS_NO_ROOM: i64 = 10_000_000_000;
-
-/// The effects of a step that matter to waiting callers.
-#[derive(Debug, Default)]
-pub(super) struct StepOutcome {
-    history_grew: bool,
-    /// A workflow task or the run itself closed.
-    task_closed: bool,
-}
-
-/// Which steps may take effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StepMode {
-    /// Any step. It becomes part of the pending batch.
-    Batch,
-    /// Only a soft start, which leaves the pending batch unchanged. Any other step is discarded.
-    SoftStartOnly,
-}
 
 impl Actor {
     /// Decides one ready message.
@@ -264,229 +240,6 @@ impl Actor {
         }
         reject(message, error);
     }
-
-    /// Runs one step of the state machine and adds its rows to the batch.
-    pub(super) fn step(
-        &mut self,
-        key: &EntityKey,
-        id: &EntityId,
-        input: &Input,
-        caller_timeout_ms: u64,
-    ) -> Result<(Reply, StepOutcome), CallError> {
-        self.step_in(StepMode::Batch, key, id, input, caller_timeout_ms)
-    }
-
-    /// Like [`Actor::step`], but fails with `Busy` and changes nothing if `mode` does not allow the step.
-    fn step_in(
-        &mut self,
-        mode: StepMode,
-        key: &EntityKey,
-        id: &EntityId,
-        input: &Input,
-        caller_timeout_ms: u64,
-    ) -> Result<(Reply, StepOutcome), CallError> {
-        let now = self.now();
-        let meta = self.ctx.meta.borrow().clone();
-        let namespace = meta.namespace_by_id(&id.namespace_id);
-        let Some(namespace) = namespace.filter(|entry| accepts(entry, id, input)) else {
-            if !self.passed_barrier {
-                return Err(CallError::StaleMetadata);
-            }
-            return Ok((reply::rejected(reply::namespace_not_found(&id.namespace)), StepOutcome::default()));
-        };
-        let lookup = Lookup::new(&meta);
-        let settings = self.ctx.dynamic.for_namespace(&namespace.record.name);
-        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
-        let context = StepContext {
-            now: machine::time::RealTime(now),
-            seed: self.ctx.entropy.next(),
-            limits: &settings.core,
-            namespace: &namespace.for_machine,
-            namespaces: &lookup,
-            caller_timeout_ms,
-            schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &cached.entity, input),
-            feature_level: self.proposer.raise_feature_level(meta.cluster.feature_level),
-            request_id_version: meta.cluster.restore.as_ref().map_or(0, |restore| restore.request_id_version),
-        };
-        // Rows store only the namespace id, and deleting a namespace changes its name.
-        if cached.entity.id.namespace != namespace.record.name {
-            cached.entity.id.namespace.clone_from(&namespace.record.name);
-        }
-        let was_quarantined = match cached.quarantine_reason() {
-            Some(reason) if Properties::of(input).class != Class::EndsQuarantine => {
-                return Err(CallError::Quarantined(reason.to_string()));
-            }
-            reason => reason.is_some(),
-        };
-        let mut step = self.guarded_step(key, input, &context)?;
-        if mode == StepMode::SoftStartOnly && !soft::is_soft_start(&step) {
-            return Err(CallError::Busy);
-        }
-        self.ctx.open_circuits.mark_blocked(&id.namespace_id, &mut step.reply);
-        self.ready.charge(step.work);
-        if lookup.missed() && !self.passed_barrier {
-            return Err(CallError::StaleMetadata);
-        }
-        if let Some(cached) = self.entities.loaded(key)
-            && let Err(exhausted) = memory::check_pinning(&self.ctx.memory, &cached.entity, input, &step)
-        {
-            return Ok((reply::rejected(exhausted.into()), StepOutcome::default()));
-        }
-        let before = self.pending.bytes();
-        let has_large_payloads = settings.core.extra_payload_bytes() > 0 && context.has_feature(Feature::LargeRuns);
-        let limits = self.proposer.limits().with_large_payloads(has_large_payloads);
-        let (step, mut written) = self.append_step(key, input, step, namespace, (limits, settings.quotas))?;
-        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
-        let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
-        if mode == StepMode::SoftStartOnly {
-            self.starts_before_batch.remove(key);
-        } else if step.next.as_ref().is_some_and(|next| soft_start(next) != soft_start(&cached.entity)) {
-            self.starts_before_batch.entry(key.clone()).or_insert_with(|| SoftStartedTask::of(&cached.entity));
-        }
-        self.size_warnings.check(&cached.entity, &step, &settings.warn);
-        let transition =
-            Transition { namespace: &namespace.metrics, before: &cached.entity, input, step: &step, now: context.now };
-        match mode {
-            StepMode::Batch => self.pending.record_metrics(&transition),
-            StepMode::SoftStartOnly => BatchMetrics::publish_step(&transition),
-        }
-        let sends_commands = settings.protocol.cancel_commands && !self.is_held && !namespace.is_held();
-        if let Some(next) = step.next.as_ref().filter(|_| sends_commands) {
-            self.pending.cancel_activities(&cached.entity, next);
-        }
-        for (key, task) in step.offers {
-            self.backlog.on_speculative(&id.namespace_id, &id.encoded_id, &key, task);
-        }
-        let writes = !step.rows.is_empty();
-        let mut rows = step.rows;
-        if matches!(input.kind, Some(input::Kind::Stage(_) | input::Kind::Import(_))) {
-            // Nobody reads or waits for the events of a staged or imported run.
-            rows.retain(|row| !matches!(row, Row::History { .. }));
-            written.clear();
-        }
-        let mut outcome = self.track_rows(key, id, rows, written);
-        if writes && let Some(cached) = self.entities.loaded(key) {
-            cached.in_flight = true;
-            cached.failures = 0;
-            cached.faults.erasure = None;
-            self.pending.touch(key);
-        }
-        if let Some(next) = step.next
-            && let Some(cached) = self.entities.loaded(key)
-        {
-            let continues = planted!(ReceiptsLost) && is_another_run(&cached.entity, &next);
-            // Drop the previous state first, so that `settle` does not have to copy shared data.
-            cached.entity = next;
-            cached.entity.settle();
-            if continues {
-                cached.entity.receipts = Default::default();
-            }
-            outcome.task_closed |=
-                was_speculative && cached.entity.current().is_none_or(|run| run.pending_task().is_none());
-            // The deadline of a speculative task is its timeout, which must not move.
-            let is_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
-            let allowance = if is_speculative { 0 } else { self.proposer.soft_start_allowance() };
-            let soft = machine::deadline(&cached.entity).soft.map(|due| due.saturating_add(allowance));
-            self.deadlines.set_soft(key, soft);
-            if let Some(clock) = &self.ctx.test_clock {
-                clock.track(key, machine::waits(&cached.entity));
-            }
-            if planted!(SkipMovesShardTime)
-                && let Some(run) = cached.entity.current()
-            {
-                self.time.read(self.ctx.clocks.wall().saturating_add(run.time_offset()));
-            }
-        }
-        if was_quarantined && self.entities.loaded(key).is_some_and(|cached| cached.quarantine_reason().is_none()) {
-            self.quarantine_ended(key);
-        }
-        self.cache_budget.reweigh(&mut self.entities, key, 0, self.pending.bytes() - before);
-        if outcome.history_grew {
-            self.wake_readers(key);
-        }
-        if !step.update_changes.is_empty()
-            && let Some(cached) = self.entities.loaded(key)
-        {
-            updates::settle(cached, &mut self.pending, &mut self.ready, id, step.update_changes);
-        }
-        tracing::trace!(workflow = key.workflow_id(), bytes = self.pending.bytes() - before, "step");
-        Ok((step.reply, outcome))
-    }
-
-    /// Updates the in-memory components to match rows that were just added to the batch.
-    fn track_rows(
-        &mut self,
-        key: &EntityKey,
-        id: &EntityId,
-        rows: Vec<Row>,
-        written: Vec<WrittenHistory>,
-    ) -> StepOutcome {
-        let mut outcome = StepOutcome::default();
-        let slot = key.slot();
-        for row in rows {
-            if let Row::Send { sequence, send } = &row {
-                self.outbox.charge(&self.ctx.memory, key, *sequence, send.as_deref());
-            }
-            match &row {
-                Row::Task { key, task } => self.backlog.on_row(&id.namespace_id, &id.encoded_id, key, task.clone()),
-                Row::Permit { run_id, scheduled_event_id, permit } => {
-                    self.permits.on_row(key, run_id, *scheduled_event_id, permit.clone());
-                }
-                Row::Deadline { due, armed } => self.deadlines.on_row(slot, key, *due, *armed),
-                Row::Send { sequence, send: Some(send) } => self.outbox.added(key, *sequence, (**send).clone()),
-                Row::Send { sequence, send: None } => {
-                    if let Some(target) = self.outbox.removed(key, *sequence) {
-                        self.pending.delivered(id.clone(), *sequence, target);
-                    }
-                }
-                Row::Visibility { now: Some(now), .. } if now.close_time.is_some() => self.sweeper.count_closed(1),
-                Row::Call { key, is_due: true } => {
-                    let destination = Destination::new(&id.namespace_id, &key.destination);
-                    self.pending.call_added(NewCall { destination, slot, due: key.due });
-                }
-                &Row::ArchiveDue { due, is_due, .. } => {
-                    self.pending.due_changed(DueChange { namespace_id: id.namespace_id.clone(), slot, due, is_due });
-                }
-                // Wake the long polls in these two cases as well. A long poll can wait for the state of a standalone
-                // activity, and it must find out when its run is purged.
-                Row::Head { head: Some(head), .. } if head.standalone.is_some() => outcome.history_grew = true,
-                Row::PurgeRun { run_id } => {
-                    outcome.history_grew = true;
-                    // The store still has its rows until the batch is applied.
-                    if let Some(cached) = self.entities.loaded(key) {
-                        cached.unknown_runs.insert(run_id.clone());
-                    }
-                }
-                Row::History { events, .. } => {
-                    outcome.history_grew = true;
-                    outcome.task_closed |= events.iter().any(|event| closes_task(event.attributes.as_ref()));
-                }
-                _ => {}
-            }
-        }
-        for history in written {
-            self.entities.push_recent(key, history);
-        }
-        outcome
-    }
-}
-
-fn closes_task(attributes: Option<&Attributes>) -> bool {
-    matches!(
-        attributes,
-        Some(
-            Attributes::WorkflowTaskCompletedEventAttributes(_)
-                | Attributes::WorkflowTaskFailedEventAttributes(_)
-                | Attributes::WorkflowTaskTimedOutEventAttributes(_)
-                | Attributes::WorkflowTaskScheduledEventAttributes(_)
-                | Attributes::WorkflowExecutionCompletedEventAttributes(_)
-                | Attributes::WorkflowExecutionFailedEventAttributes(_)
-                | Attributes::WorkflowExecutionTimedOutEventAttributes(_)
-                | Attributes::WorkflowExecutionCanceledEventAttributes(_)
-                | Attributes::WorkflowExecutionTerminatedEventAttributes(_)
-                | Attributes::WorkflowExecutionContinuedAsNewEventAttributes(_)
-        )
-    )
 }
 
 /// Returns when a message from another entity expires. After that, its receipt may have been deleted, so it could be
@@ -498,15 +251,6 @@ fn valid_until(body: &Body) -> Option<UnixNanos> {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn soft_start(entity: &Entity) -> Option<&machine::SoftStart> {
-    entity.current()?.soft_start.as_ref()
-}
-
-fn is_another_run(before: &Entity, now: &Entity) -> bool {
-    let run = |entity: &Entity| entity.record.as_ref().map(|record| record.current_run_id.clone());
-    run(before) != run(now)
 }
 
 /// Returns whether the namespace accepts the input.

@@ -9,7 +9,8 @@ use bristlecone_proto::temporal::api::query::v1::{WorkflowQuery, WorkflowQueryRe
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowResponse, RespondQueryTaskCompletedRequest};
 use tokio::time::Instant;
 
-use super::{StepOutcome, millis};
+use super::millis;
+use super::step::StepOutcome;
 use crate::shard::actor::Actor;
 use crate::shard::mailbox::Responder;
 use crate::shard::pending::PostCommit;

@@ -21,7 +21,7 @@ use bristlecone_proto::entity::{EntityId, Input, input};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_storage::planted;
 
-use super::StepMode;
+use super::step::StepMode;
 use crate::shard::EntityKey;
 use crate::shard::actor::{Actor, SHORT_TASK_ENTITY_BYTES};
 use crate::shard::cache::CachedEntity;
