@@ -2,6 +2,7 @@
 
 import copy
 import json
+import os
 import re
 
 import pytest
@@ -136,6 +137,24 @@ def test_only_an_init_container_with_its_own_account_may_read_nodes(version, sou
     assert subjects == ([pod["serviceAccountName"]] if reads_nodes else [])
     assert ("ServiceAccount/test-bristlecone" in manifests) == ("initContainers" in pod) == reads_nodes
     assert "kubernetes" not in [mount["name"] for mount in pod["containers"][0]["volumeMounts"]]
+
+
+def test_a_node_has_no_volume_that_blocks_kubectl_drain():
+    [pod, *_] = pods(objects({"insecure": True, "locality": {"source": "node"}}))
+    assert [volume for volume in pod["spec"]["volumes"] if "emptyDir" in volume] == []
+
+
+def test_the_locality_file_is_written_only_if_the_labels_have_changed(tmp_path):
+    [pod, *_] = pods(objects({"insecure": True, "locality": {"source": "node"}}))
+    [container] = pod["spec"]["initContainers"]
+    command = [word.replace("/var/lib/bristlecone", str(tmp_path)) for word in container["command"]]
+    (tmp_path / "bristlecone").write_text('#!/bin/sh\necho "$LABELS"\n')
+    (tmp_path / "bristlecone").chmod(0o755)
+    file = tmp_path / "locality"
+    for labels, is_written in [("", True), ("", False), ("zone=a", True), ("zone=a", False), ("zone=b", True)]:
+        run(*command, env={"PATH": str(tmp_path), "LABELS": labels})
+        assert (file.read_text(), file.stat().st_mtime > 0) == (f"{labels}\n", is_written)
+        os.utime(file, (0, 0))
 
 
 @pytest.mark.parametrize(

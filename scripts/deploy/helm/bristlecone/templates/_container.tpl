@@ -58,9 +58,6 @@ securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
 volumeMounts:
   - {name: data, mountPath: /var/lib/bristlecone}
   - {name: config, mountPath: /etc/bristlecone/config, readOnly: true}
-  {{- if eq (include "bristlecone.localitySource" .) "node" }}
-  - {name: locality, mountPath: /etc/bristlecone/locality, readOnly: true}
-  {{- end }}
   {{- range $volume, $_ := $secrets }}
   - {name: {{ $volume }}, mountPath: /etc/bristlecone/{{ $volume }}, readOnly: true}
   {{- end }}

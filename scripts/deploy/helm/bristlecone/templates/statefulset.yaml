@@ -79,7 +79,12 @@ spec:
           command:
             - /bin/sh
             - -c
-            - bristlecone debug kubernetes-locality "$NODE_NAME" --credentials=/etc/bristlecone/kubernetes >/etc/bristlecone/locality/labels
+            # The file is on the data volume, because `kubectl drain` refuses to evict a pod with an emptyDir. It is
+            # written only if it changes, so that a pod with a full disk can start.
+            - |
+              labels=$(bristlecone debug kubernetes-locality "$NODE_NAME" --credentials=/etc/bristlecone/kubernetes) || exit
+              file=/var/lib/bristlecone/locality
+              { [ -e $file ] && read -r known <$file && [ "$known" = "$labels" ]; } || echo "$labels" >$file
           env:
             - name: NODE_NAME
               valueFrom:
@@ -87,7 +92,7 @@ spec:
                   fieldPath: spec.nodeName
           volumeMounts:
             - {name: kubernetes, mountPath: /etc/bristlecone/kubernetes, readOnly: true}
-            - {name: locality, mountPath: /etc/bristlecone/locality}
+            - {name: data, mountPath: /var/lib/bristlecone}
       {{- end }}
       {{- if .Values.restore.from }}
         - name: restore
@@ -125,7 +130,7 @@ spec:
             # A Kubernetes node may lack either label. A locality in extraArgs or extraEnv takes precedence.
             - |
               {{- if eq $locality "node" }}
-              read -r labels </etc/bristlecone/locality/labels
+              read -r labels </var/lib/bristlecone/locality
               {{- else }}
               labels=${POD_REGION:+region=$POD_REGION},${POD_ZONE:+zone=$POD_ZONE}
               {{- end }}
@@ -241,8 +246,6 @@ spec:
           configMap:
             name: {{ $name }}
         {{- if eq $locality "node" }}
-        - name: locality
-          emptyDir: {}
         - name: kubernetes
           projected:
             sources:
