@@ -16,8 +16,10 @@ from control_plane import SERVICE_SUBNET
 from harness import IS_FULL
 from support import eventually, run
 
-# Only the full tests scale up, and have the time to wait for the cache that Kubernetes configures by default.
-NODE_COUNT, DNS_CACHE_SECONDS = (4, 30) if IS_FULL else (3, 5)
+# The tests that scale up need a host for a fourth pod.
+NODE_COUNT = 4
+# Only the full tests have the time to wait for the cache that Kubernetes configures by default.
+DNS_CACHE_SECONDS = 30 if IS_FULL else 5
 VOLUMES_PER_NODE = 30
 CGROUPS = Path("/sys/fs/cgroup")
 

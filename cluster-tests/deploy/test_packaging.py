@@ -38,7 +38,7 @@ def test_release_files(release_files, archive):
     version = json.loads(run(archive / "bristlecone", "version", "-o", "json"))["version"]
     assert f"bristlecone:{version}" in run("helm", "template", release_files / f"bristlecone-{version}.tgz")
     assert f"bristlecone:{version}" in (archive / "compose.yaml").read_text()
-    links = re.findall(r"\]\(([^)#]+)", (archive / "README.md").read_text())
+    links = re.findall(r"\]\((?!https://)([^)#]+)", (archive / "README.md").read_text())
     assert [link for link in links if not (archive / link).exists()] == []
 
     [path] = release_files.glob("*.cdx.json")
