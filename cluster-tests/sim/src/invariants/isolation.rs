@@ -1,6 +1,8 @@
 //! A run cannot be read or changed through another namespace, even if its workflow id maps to the same slot in
 //! both namespaces. No node reports a namespace as missing once its registration has been acknowledged.
 
+use std::sync::Arc;
+
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -9,7 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_storage::state::keys::slot_of;
 use futures::future::join_all;
-use tonic::Code;
+use tonic::{Code, Status};
 
 use crate::tenants::{Client, Tenant, call, execution, timed};
 use crate::world::World;
@@ -62,20 +64,19 @@ pub async fn check_foreign_run_id(client: &mut Client, owner: &Tenant, intruder:
         ..Default::default()
     };
     let delete = DeleteWorkflowExecutionRequest { namespace: namespace(), workflow_execution: workflow_execution() };
-    let errors = [
-        ("read", call!(client, "liveness", get_workflow_execution_history, history(intruder))?.err()),
-        ("described", call!(client, "liveness", describe_workflow_execution, describe)?.err()),
-        ("signaled", call!(client, "liveness", signal_workflow_execution, signal)?.err()),
-        ("terminated", call!(client, "liveness", terminate_workflow_execution, terminate)?.err()),
-        ("deleted", call!(client, "liveness", delete_workflow_execution, delete)?.err()),
-    ];
-    for (what, error) in errors {
+    let world = Arc::clone(&client.world);
+    let check = |what: &str, error: Option<Status>| {
         if error.as_ref().is_none_or(|status| status.code() != Code::NotFound) {
-            client
-                .world
-                .report_violation(format!("isolation: {workflow_id} was {what} through another namespace: {error:?}"));
+            world.report_violation(format!("isolation: {workflow_id} was {what} through another namespace: {error:?}"));
         }
-    }
+    };
+    // The read is not first, because it has a second check of the owner. If only that one works, the read is retried
+    // until the run ends, and the other calls are never made.
+    check("described", call!(client, "liveness", describe_workflow_execution, describe)?.err());
+    check("read", call!(client, "liveness", get_workflow_execution_history, history(intruder))?.err());
+    check("signaled", call!(client, "liveness", signal_workflow_execution, signal)?.err());
+    check("terminated", call!(client, "liveness", terminate_workflow_execution, terminate)?.err());
+    check("deleted", call!(client, "liveness", delete_workflow_execution, delete)?.err());
 
     let read = call!(client, "liveness", get_workflow_execution_history, history(owner));
     let events = client.succeeded("isolation", "the owner's read", read)?.history.unwrap_or_default().events;
