@@ -21,6 +21,7 @@ mod fifty_nodes;
 mod hand_over;
 mod hold;
 mod isolated_leader;
+mod lost_tail;
 mod metadata;
 mod migration;
 mod moves;
@@ -146,6 +147,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("repair-from-stale-replica", Some(Bug::RepairLowersVote)),
     ("repair-diverged-leader", Some(Bug::RepairKeepsDivergedRows)),
     ("repair-two-nodes", None),
+    ("log-loses-its-tail", Some(Bug::LostTailAccepted)),
     ("replace-all-nodes", None),
     ("replace-all-nodes-before-upgrade", None),
     ("guarded-removal", None),
@@ -291,6 +293,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-from-stale-replica" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, false).await,
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
             "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
+            "log-loses-its-tail" => lost_tail::is_refused(repair::cluster(seed, 1).await?).await,
             "replace-all-nodes" => moves::replace_all(seed, false).await,
             "replace-all-nodes-before-upgrade" => moves::replace_all(seed, true).await,
             "guarded-removal" => moves::guarded_removal(seed).await,
