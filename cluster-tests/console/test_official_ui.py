@@ -95,7 +95,8 @@ class Visitor:
                 follows_link = False
                 previous = self.page.url
                 self.page.evaluate(FOLLOW_LINK, path)
-                expect(self.page).not_to_have_url(previous)
+                # If the application stays where it is, the next attempt needs the time to load the page.
+                expect(self.page).not_to_have_url(previous, timeout=TIMEOUT * 1000 / 4)
             else:
                 self.pending.clear()
                 self.page.goto(path)

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from harness import until
+from harness import IS_FULL, until
 from servers import Bristlecone, temporal_server
 
-RUNS = int(os.environ.get("BRISTLECONE_MIGRATION_RUNS", 10_000))
+RUNS = int(os.environ.get("BRISTLECONE_MIGRATION_RUNS", 10_000 if IS_FULL else 1_000))
 MEMORY_MIB = 512
 DEFAULT_LIMITS = {
     "frontend.namespaceRPS.visibility": 10,
@@ -110,8 +110,9 @@ async def measure(cluster, temporal, unrelated_pids):
     plan = json.loads(cluster.migrate("plan", namespace, address, "--rate=5000", "-o", "json", timeout=STEP_TIMEOUT))
     print(f"\n{RUNS} open workflows, with a load average of {os.getloadavg()[0]:.1f}")
 
-    # Temporal stands for another machine, so it gets only the CPU time that our nodes leave.
-    for pid in set(cpu_seconds()) - ours - unrelated_pids:
+    # Temporal stands for another machine, so it gets only the CPU time that our nodes leave. In the short form,
+    # other tests run too, and would starve it.
+    for pid in set(cpu_seconds()) - ours - unrelated_pids if IS_FULL else ():
         for thread in Path(f"/proc/{pid}/task").glob("*"):
             with suppress(OSError):
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), 10)
