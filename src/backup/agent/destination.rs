@@ -5,9 +5,8 @@
 //! A member that is down is only noted, because a degraded cluster needs its backups most. So is one that has lost its
 //! access to the current destination.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_machine::reply;
@@ -16,7 +15,7 @@ use bristlecone_objects::{BlobUri, Scheme};
 use bristlecone_proto::backup::{NodeReport, Probe, Target, call};
 use bristlecone_proto::entity::Rejection;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, timeout_at};
 
 use super::BackupAgent;
@@ -32,8 +31,8 @@ pub struct Access {
     pub able: BTreeMap<u64, NodeReport>,
     /// The members that cannot, each with a reason that names it.
     pub unable: BTreeMap<u64, Rejection>,
-    /// The members that did not respond.
-    silent: BTreeSet<u64>,
+    /// Why the other members did not respond.
+    silent: Vec<String>,
     /// Why this node may not delete objects.
     cannot_delete: Option<objects::Error>,
 }
@@ -140,18 +139,15 @@ impl BackupAgent {
 
     /// Checks which members can use a destination, and see the object `marker` in it unless that is empty.
     pub async fn check_access(&self, uri: &str, marker: &str, deadline: Instant) -> Access {
-        let probe = |node| async move {
+        let probes = self.members().into_iter().map(|node| {
             let probe = call::Kind::Probe(Probe { uri: uri.to_string(), marker: marker.to_string() });
-            match self.ask(node, probe, deadline).await {
-                Err(rejection) if rejection.code == reply::code::UNAVAILABLE && node != self.ctx.me => None,
-                outcome => Some(outcome),
-            }
-        };
-        let Responses { by_node, silent } = ask_members(self.members(), probe).await;
-        let mut access = Access { silent, ..Access::default() };
-        for (node, outcome) in by_node {
+            async move { (node, self.ask(node, probe, deadline).await) }
+        });
+        let mut access = Access::default();
+        for (node, outcome) in join_all(probes).await {
             match outcome {
                 Ok(reply) => drop(access.able.insert(node, reply.report.unwrap_or_default())),
+                Err(it) if it.code == reply::code::UNAVAILABLE && node != self.ctx.me => access.silent.push(it.message),
                 Err(rejection) => drop(access.unable.insert(node, rejection)),
             }
         }
@@ -170,10 +166,7 @@ impl Access {
                 "--keep needs permission to delete: {error}. Pass --force if the store only locks new objects"
             )));
         }
-        let silent = self
-            .silent
-            .iter()
-            .map(|node| format!("the destination was not checked from node {node}, which does not respond"));
+        let silent = self.silent.iter().map(|reason| format!("the destination was not checked from {reason}"));
         let unable = self.unable.values().map(|it| format!("other replicas upload in place of {}", it.message));
         let kept = self.cannot_delete.iter().map(|_| {
             "the nodes may not delete new objects from the destination, so small test objects remain there".to_string()

@@ -112,7 +112,7 @@ pub(crate) async fn retry<C, T>(
     let mut retries = RETRY.with_attempts(ATTEMPTS).begin();
     loop {
         match call(client).await {
-            Err(status) if is_transient(&status) && retries.has_next() => retries.pause().await,
+            Err(status) if is_retryable(&status) && retries.has_next() => retries.pause().await,
             outcome => return outcome.map(Response::into_inner),
         }
     }
@@ -140,6 +140,11 @@ pub(crate) async fn wait_with_retries<T>(
             outcome => return outcome.map(Response::into_inner).map_err(rpc_error),
         }
     }
+}
+
+/// The admin service uses these two codes for limits and conflicts that the operator must resolve.
+fn is_retryable(status: &Status) -> bool {
+    is_transient(status) && !matches!(status.code(), Code::ResourceExhausted | Code::Aborted)
 }
 
 /// Fetches the cluster status as the connected node sees it.
