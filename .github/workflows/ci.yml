@@ -13,7 +13,7 @@ permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -41,10 +41,12 @@ jobs:
           go-version-file: cluster-tests/sdk/go/go.mod
           cache: false
       - uses: mamba-org/setup-micromamba@v2
-      # The fault tests need root for network namespaces and loop devices. Those that throttle need version 1
-      # control groups, which these machines lack, so they are listed as skipped.
+      # The fault tests need root for network namespaces and loop devices. Those that limit a node's CPU, disk or memory
+      # need version 1 control groups, which these machines lack. No other test may be skipped.
       - name: Run the tests
-        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" bash -c "${{ matrix.command }}"
+        run: >-
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME"
+          bash -c "${{ matrix.command }} --no-skips --except cgroups"
       - if: failure()
         uses: actions/upload-artifact@v4
         with:

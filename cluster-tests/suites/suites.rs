@@ -112,17 +112,23 @@ mod differential {
 mod migration {
     use super::*;
 
-    #[tier(ci, in_memory, slow, needs(go_sdk, python_packages, temporal_cli))]
+    #[tier(ci, in_memory, slow, needs(chromium, go_sdk, python_packages, temporal_cli))]
     fn ci() {
         run(&mut pytest("migration", "migration", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(go_sdk, python_packages, temporal_cli))]
+    #[tier(long, in_memory, slow, no_rotation, needs(chromium, go_sdk, python_packages, temporal_cli))]
     fn long() {
         run(&mut pytest("migration", "migration", "long"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(go_sdk, newer_temporal, postgres, python_packages, temporal_cli))]
+    #[tier(
+        long,
+        in_memory,
+        slow,
+        no_rotation,
+        needs(chromium, go_sdk, newer_temporal, postgres, python_packages, temporal_cli)
+    )]
     fn newer_temporal() {
         run(with_newer_temporal(&mut pytest("migration", "migration", "ci,long")));
     }
