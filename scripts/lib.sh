@@ -245,7 +245,7 @@ server_path() { if [ "$1" = quick ]; then echo "$target/debug/bristlecone"; else
 # The next two functions take cargo's arguments that select targets.
 build_quick() {
   need_build_tools
-  [ -x "$(server_path quick)" ] || say "making the quick build (about eight minutes on two cores, the first time)"
+  [ -x "$(server_path quick)" ] || say "making the quick build (six to nine minutes on two cores, the first time)"
   (cd "$root" && cargo build "${quick_build[@]}" "$@")
 }
 
