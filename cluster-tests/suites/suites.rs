@@ -223,7 +223,7 @@ fn pytest(part: &str, path: &str, tiers: &str) -> Command {
     command.env("PYTHONPATH", "cluster-tests").env("BRISTLECONE_TIERS", tiers);
     // The arguments of `scripts/test`, such as `python/test_search`.
     let parts = variable("BRISTLECONE_TEST_PARTS");
-    if let Some(filter) = parts.split(' ').find_map(|argument| argument.strip_prefix(part)?.strip_prefix('/')) {
+    if let Some(filter) = parts.lines().find_map(|argument| argument.strip_prefix(part)?.strip_prefix('/')) {
         command.args(["-k", filter]);
     }
     command
