@@ -85,7 +85,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("peer_received_bytes", "Bytes that this node received from the peer.").by(&["peer"]).transient(),
     counter("peer_sent_bytes", "Bytes that this node sent to all other nodes."),
     counter("metadata_barrier_failures", "Times that this node could not confirm that its metadata is current."),
-    counter("internal_retries", "Retries of the node's own operations.").by(&["operation"]),
+    counter("internal_retries", "Retries of the node's own operations.").by(&["operation"]).on_first_use(),
     counter("join_retries", "Rounds in which a new node asked all its seeds and had to keep waiting."),
     counter("members_replaced", "Members that this node removed because they came back with an empty disk."),
     counter("peer_messages_shed", "Messages that were not sent to another node because too many were waiting.")
