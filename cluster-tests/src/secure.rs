@@ -127,7 +127,7 @@ impl TlsClient {
     pub fn connector(&self) -> anyhow::Result<TlsConnector> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_file_iter(&self.ca)?.flatten());
-        let builder = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let builder = ClientConfig::builder_with_provider(tls_provider());
         let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
         let config = match &self.identity {
             Some((cert, key)) => {
@@ -179,4 +179,10 @@ pub fn endpoint(address: &str) -> anyhow::Result<Endpoint> {
 /// Fails if the connection or the client's side of the handshake fails.
 pub async fn handshake(connector: &TlsConnector, address: &str) -> anyhow::Result<TlsStream<TcpStream>> {
     Ok(connector.connect(ServerName::try_from(SERVER_NAME)?, TcpStream::connect(address).await?).await?)
+}
+
+/// Returns the cryptography for the TLS clients and servers of tests.
+#[expect(deprecated, reason = "the server uses ring too")]
+pub fn tls_provider() -> Arc<rustls::crypto::CryptoProvider> {
+    rustls::crypto::ring::default_provider().into()
 }

@@ -152,8 +152,9 @@ impl RaftConfig {
             notification_channel_size: Some(self.channel_size),
             state_machine_channel_size: Some(self.channel_size),
             enable_pre_vote: Some(true),
-            // A leader that crashed before syncing its own log must not resume its term, or it could assign the same
-            // log id to two different payloads.
+            // `heartbeat.rs` sends the heartbeats of all groups at once.
+            enable_tick: false,
+            // A restarted leader does not campaign at once, because it may have been replaced.
             enable_leader_restore: Some(planted!(TermResumed)),
             allow_log_reversion: Some(false),
             ..Config::default()

@@ -32,7 +32,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 
 use crate::cursor::EpochId;
 use crate::split::Split;
-use crate::types::{self, CommittedLeaderId, LogId, Member, Membership};
+use crate::types::{self, CommittedLeaderId, LogId, Membership};
 
 const FORMAT: u8 = 1;
 const HEADER: usize = 52;
@@ -257,17 +257,6 @@ impl RaftEntry for Entry {
         (&self.log_id.leader_id, self.log_id.index)
     }
 
-    fn set_log_id(&mut self, new: LogId) {
-        self.log_id = new;
-        let mut encoded = encode_without_log_id(match &self.payload {
-            Payload::Blank => record::entry::Payload::Blank(true),
-            Payload::Normal(raw) => record::entry::Payload::Normal(raw.clone()),
-            Payload::Membership(m) => record::entry::Payload::Membership(types::membership_to(None, m)),
-        });
-        put_log_id(&new, &mut encoded);
-        self.encoded = encoded.freeze();
-    }
-
     fn get_membership(&self) -> Option<Membership> {
         match &self.payload {
             Payload::Membership(m) => Some(m.clone()),
@@ -278,8 +267,7 @@ impl RaftEntry for Entry {
 
 impl RaftPayload for NewPayload {
     type D = Proposal;
-    type NodeId = u64;
-    type Node = Member;
+    type Membership = Membership;
 
     fn blank() -> Self {
         Self::Blank

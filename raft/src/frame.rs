@@ -73,19 +73,15 @@ pub(crate) struct AppendHead {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct AppendResponse {
-    /// 0: all entries accepted. 1: accepted up to `matched`. 2: the previous entry conflicts. 3: the replica has a
-    /// higher vote.
+    /// 0: all entries accepted. 2: the previous entry conflicts. 3: the replica has a higher vote.
     #[prost(uint32, tag = "1")]
     pub outcome: u32,
-    #[prost(message, optional, tag = "2")]
-    pub matched: Option<record::LogId>,
     #[prost(message, optional, tag = "3")]
     pub vote: Option<record::Vote>,
 }
 
 impl AppendResponse {
     pub const ACCEPTED: u32 = 0;
-    pub const PARTIAL: u32 = 1;
     pub const CONFLICT: u32 = 2;
     pub const HIGHER_VOTE: u32 = 3;
 }
@@ -96,9 +92,9 @@ pub(crate) struct VoteRequest {
     pub vote: Option<record::Vote>,
     #[prost(message, optional, tag = "2")]
     pub last: Option<record::LogId>,
-    /// The election is part of a leadership transfer.
-    #[prost(bool, tag = "3")]
-    pub transfer: bool,
+    /// The vote of the leader that is transferring its leadership to the candidate, if any.
+    #[prost(message, optional, tag = "4")]
+    pub transfer_from: Option<record::Vote>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -327,7 +327,7 @@ impl Group {
             applied_index: applied.index(),
             purged_index: metrics.purged.map_or(0, |id| id.index),
             voters: membership.voter_ids().collect(),
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             first_slot: extent.first_slot,
             end_slot: extent.end_slot,
             generation: extent.generation,
@@ -360,7 +360,7 @@ impl Group {
     /// Marks this replica as suspended, which stops it from voting and from starting elections.
     pub(crate) fn suspend(&self) {
         self.inner.suspended.store(true, Ordering::Release);
-        self.inner.core.runtime_config().elect(false);
+        self.set_election_timer(false);
     }
 
     fn role(&self, state: ServerState) -> String {

@@ -397,7 +397,7 @@ impl Node {
                 let core =
                     Raft::build(env.node_id, self.settings.clone(), Factory(link.clone()), log_store, machine).await?;
                 core.run();
-                Ok::<_, openraft::errors::Fatal<types::TypeConfig>>(core)
+                Ok::<_, openraft::errors::RaftError<types::TypeConfig, openraft::ConfigError>>(core)
             };
             let core = self.context.enter(core).await.map_err(|error| Error::Storage(error.to_string()))?;
             let (leads, leadership) = watch::channel(Leadership::default());

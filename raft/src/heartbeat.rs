@@ -1,9 +1,8 @@
 //! The heartbeat ticker: one timer for all of a node's groups.
 //!
-//! By default, openraft wakes every group 25 times a second to check whether a heartbeat or an election is due, and
-//! almost always neither is. Instead, a single timer triggers the heartbeats of all groups that this node leads. They
-//! are sent at the same moment, so they share a write. A group's own openraft timer runs only while its leader is
-//! unknown or silent, which is when an election may be needed.
+//! By default, openraft gives each group a heartbeat timer and an election timer. Instead, a single timer triggers the
+//! heartbeats of all groups that this node leads. They are sent at the same moment, so they share a write. A group's
+//! election timer runs only while its leader is unknown or silent, which is when an election may be needed.
 //!
 //! # Contract
 //! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`], or pulses while it sleeps (`sleep.rs`).
@@ -21,6 +20,7 @@ use bristlecone_storage::runtime::next_tick;
 use futures::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -47,8 +47,8 @@ pub(crate) struct LeaderContact {
     pub append: LastTime,
     /// The last pulse that this replica confirmed.
     pub pulse: LastTime,
-    /// Whether openraft's own timer is running.
-    timer_enabled: AtomicBool,
+    /// Whether openraft's election timer is running. The lock orders a suspension with the ticker's changes.
+    timer_enabled: Mutex<bool>,
 }
 
 /// When something last happened.
@@ -69,15 +69,15 @@ impl Ticker {
 }
 
 impl LeaderContact {
-    /// Creates the state for a newly opened group, whose openraft timer is running.
+    /// Creates the state for a newly opened group, whose election timer is running.
     pub fn new() -> Self {
         let never = || LastTime { since: Instant::now(), millis: AtomicU64::new(0) };
-        Self { append: never(), pulse: never(), timer_enabled: AtomicBool::new(true) }
+        Self { append: never(), pulse: never(), timer_enabled: Mutex::new(true) }
     }
 
     #[cfg(test)]
     pub fn timer_enabled(&self) -> bool {
-        self.timer_enabled.load(Ordering::Relaxed)
+        *self.timer_enabled.lock()
     }
 
     /// Returns whether a leader has reached this process within the given time.
@@ -181,18 +181,25 @@ impl Group {
         farthest.unwrap_or_default()
     }
 
-    /// Runs openraft's timer only if an election may become due. Returns whether the leader is unknown or overdue.
+    /// Runs the election timer only if an election may become due. Returns whether the leader is unknown or overdue.
     fn update_election_timer(&self) -> bool {
         let (leadership, contact) = (*self.inner.leadership.borrow(), &self.inner.leader_contact);
         let config = &self.inner.config;
         let is_silent = contact.append.elapsed() >= config.heartbeat * 3 / 2
             && !contact.pulse.is_within(config.pulse_interval() + config.heartbeat / 2);
         let is_overdue = !leadership.is_local && (leadership.leader.is_none() || is_silent);
-        let needed = is_overdue && leadership.leader.is_none_or(|leader| self.may_replace(leader));
-        if contact.timer_enabled.swap(needed, Ordering::Relaxed) != needed {
-            self.inner.core.runtime_config().tick(needed);
-        }
+        self.set_election_timer(is_overdue && leadership.leader.is_none_or(|leader| self.may_replace(leader)));
         is_overdue
+    }
+
+    /// Starts or stops openraft's election timer. That of a suspended replica never runs.
+    pub(crate) fn set_election_timer(&self, is_needed: bool) {
+        let mut enabled = self.inner.leader_contact.timer_enabled.lock();
+        let enable = is_needed && !self.is_suspended();
+        // Each call wakes openraft's task.
+        if std::mem::replace(&mut *enabled, enable) != enable {
+            self.inner.core.runtime_config().elect(enable);
+        }
     }
 
     /// Returns whether an overdue leader has been silent for long enough to leave the election to openraft.

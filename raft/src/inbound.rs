@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::Snapshot;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use prost::Message;
 
 use crate::error::UnsupportedLevel;
@@ -93,20 +93,15 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
         leader_commit: head.committed.as_ref().map(types::log_id_from),
     };
     let response = group.inner.core.append_entries(request).await.map_err(|_| Status::Stopped)?;
-    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+    let (outcome, higher_vote) = match response {
+        Ok(_) => (AppendResponse::ACCEPTED, None),
+        Err(AppendError::Conflict { log_id: _, hint: _ }) => (AppendResponse::CONFLICT, None),
+        Err(AppendError::HigherVote(vote)) => (AppendResponse::HIGHER_VOTE, Some(vote)),
+    };
+    if higher_vote.is_none() {
         group.inner.leader_contact.append.record();
     }
-    let (outcome, matched, vote) = match response {
-        AppendEntriesResponse::Success => (AppendResponse::ACCEPTED, None, None),
-        AppendEntriesResponse::PartialSuccess(matched) => (AppendResponse::PARTIAL, matched, None),
-        AppendEntriesResponse::Conflict => (AppendResponse::CONFLICT, None, None),
-        AppendEntriesResponse::HigherVote(vote) => (AppendResponse::HIGHER_VOTE, None, Some(vote)),
-    };
-    Ok(frame::response(&AppendResponse {
-        outcome,
-        matched: matched.as_ref().map(types::log_id_to),
-        vote: vote.as_ref().map(types::vote_to),
-    }))
+    Ok(frame::response(&AppendResponse { outcome, vote: higher_vote.as_ref().map(types::vote_to) }))
 }
 
 /// Returns whether this replica has applied entries that a leader's log, which has `ids`, cannot contain. openraft
@@ -134,12 +129,15 @@ async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
     let last_log_id = rpc.last.as_ref().map(types::log_id_from);
     // A suspended replica has lost track of what it acknowledged, so it must not grant votes.
     let is_unfit = group.is_suspended() || tombstone::forbids(&group.inner.log, group.id(), last_log_id);
-    if is_unfit || (!rpc.transfer && group.has_sleeping_leader()) {
-        let (vote, last) = local_vote(group);
+    let (vote, last) = local_vote(group);
+    let leadership_transfer_from = rpc.transfer_from.as_ref().map(types::vote_from);
+    // As with openraft's lease, only the leader that this replica follows can waive it.
+    let is_transfer = leadership_transfer_from.is_some() && leadership_transfer_from == vote;
+    if is_unfit || (!is_transfer && group.has_sleeping_leader()) {
         let response = frame::VoteResponse { vote: vote.as_ref().map(types::vote_to), last, granted: false };
         return Ok(frame::response(&response));
     }
-    let request = VoteRequest { vote: candidate, last_log_id, leadership_transfer: rpc.transfer };
+    let request = VoteRequest { vote: candidate, last_log_id, leadership_transfer_from };
     let core = &group.inner.core;
     let response = if pre { core.pre_vote(request).await } else { core.vote(request).await };
     let response = response.map_err(|_| Status::Stopped)?;

@@ -107,7 +107,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        self.state().vote.map(decode_vote).transpose()
+        let mut vote = self.state().vote.map(decode_vote).transpose()?;
+        if let Some(vote) = vote.as_mut().filter(|vote| planted!(TermResumed) && vote.committed) {
+            vote.leader_id.term = vote.leader_id.term.saturating_sub(1);
+        }
+        Ok(vote)
     }
 }
 

@@ -224,6 +224,9 @@ fn membership_error(error: &ChangeMembershipError<CommittedLeaderId, NodeId>) ->
         ChangeMembershipError::EmptyMembership(_)
         | ChangeMembershipError::LearnerNotFound(_)
         | ChangeMembershipError::UnsupportedMembershipTransition(_)
+        | ChangeMembershipError::UnprovenReadWriteIntersection(_)
+        | ChangeMembershipError::WriteVoterWithoutReceiveLogs(_)
+        | ChangeMembershipError::UserDefined(_)
         | ChangeMembershipError::NodeMetadataChanged(_) => Error::Rejected(error.to_string()),
     }
 }

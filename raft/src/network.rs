@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::Log;
+use bristlecone_storage::planted;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -21,8 +22,8 @@ use futures::{Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
@@ -228,18 +229,19 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
+    ) -> Rpc<AppendResult<TypeConfig>> {
         let lane = Lane::Append { group: self.link.shared.group };
         let bytes = encode_append(self.link.shared.group, &request);
         let response = self.link.call(self.to, lane, bytes, option.hard_ttl()).await?;
-        decode_append_response(&response).ok_or_else(|| status_error(self.to, Status::Malformed))
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        append_result(self.to, &response, request.prev_log_id, last)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -286,7 +288,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: openraft::Snapshot<types::CommittedLeaderId, u64, Member, SnapshotData>,
+        snapshot: types::Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -340,12 +342,15 @@ impl Client {
         let message = frame::VoteRequest {
             vote: Some(types::vote_to(&rpc.vote)),
             last: rpc.last_log_id.as_ref().map(types::log_id_to),
-            transfer: rpc.leadership_transfer,
+            transfer_from: rpc.leadership_transfer_from.as_ref().map(types::vote_to),
         };
         let request = frame::request(kind, self.link.shared.group, &message);
         let wait = option.hard_ttl().max(self.link.config.lease());
         let response: frame::VoteResponse = self.link.call(self.to, Lane::Control, request, wait).await?;
         let vote = response.vote.as_ref().ok_or_else(|| status_error(self.to, Status::Malformed))?;
+        if planted!(TermResumed) && types::vote_from(vote).leader_id == rpc.vote.leader_id {
+            return Ok(VoteResponse::new(rpc.vote, None, true));
+        }
         Ok(VoteResponse::new(types::vote_from(vote), response.last.as_ref().map(types::log_id_from), response.granted))
     }
 }
@@ -360,17 +365,21 @@ pub(crate) fn encode_append(group: crate::GroupId, request: &AppendEntriesReques
     frame::append_request(group, &head, &request.entries)
 }
 
-/// Converts an append response to openraft's type. Returns `None` if the outcome is unknown or a vote is missing.
-pub(crate) fn decode_append_response(response: &AppendResponse) -> Option<AppendEntriesResponse<TypeConfig>> {
-    let matched = |id: &Option<record::LogId>| id.as_ref().map(types::log_id_from);
-    match response.outcome {
-        AppendResponse::ACCEPTED => Some(AppendEntriesResponse::Success),
-        AppendResponse::PARTIAL => Some(AppendEntriesResponse::PartialSuccess(matched(&response.matched))),
-        AppendResponse::CONFLICT => Some(AppendEntriesResponse::Conflict),
-        AppendResponse::HIGHER_VOTE => {
-            Some(AppendEntriesResponse::HigherVote(types::vote_from(response.vote.as_ref()?)))
-        }
-        _ => None,
+/// Converts the response to an append of the entries after `previous`, up to `last`, to openraft's type.
+///
+/// # Errors
+/// The outcome is unknown, lacks its vote, or is a conflict with the start of the log.
+pub(crate) fn append_result(
+    to: NodeId,
+    response: &AppendResponse,
+    previous: Option<LogId>,
+    last: Option<LogId>,
+) -> Rpc<AppendResult<TypeConfig>> {
+    match (response.outcome, previous, &response.vote) {
+        (AppendResponse::ACCEPTED, ..) => Ok(Ok(last)),
+        (AppendResponse::CONFLICT, Some(log_id), _) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+        (AppendResponse::HIGHER_VOTE, _, Some(vote)) => Ok(Err(AppendError::HigherVote(types::vote_from(vote)))),
+        _ => Err(status_error(to, Status::Malformed)),
     }
 }
 

@@ -3,10 +3,9 @@
 //! # Contract
 //! - Requests are sent when `pacing.rs` allows it. While a replica is deferred, none is taken from openraft, which
 //!   then puts all new entries into the next one.
-//! - A response is never credited to a request that was created after its own. openraft matches responses to requests
-//!   by log id, and takes the creation time of the newest match as proof of leadership, also for read barriers. A later
-//!   request without entries ends at the same log id, so it *shadows* the earlier one. The response to a shadowed
-//!   request is reported only up to the entry before that request, and a later response covers the rest.
+//! - A response is never credited to a request that was created after its own, because openraft takes the creation time
+//!   as proof of leadership, also for read barriers. This relies on openraft, which credits the earliest of the
+//!   requests that end at one log id. The test `responses_from_before_a_read_barrier_do_not_confirm_it` checks that.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -18,12 +17,12 @@ use bristlecone_storage::planted;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use tokio::time::{Instant, Sleep};
 
 use crate::NodeId;
 use crate::frame::{self, AppendResponse, Status};
-use crate::network::{Link, Peer, Rpc, decode_append_response, encode_append, status_error, suspension_error};
+use crate::network::{Link, Peer, Rpc, append_result, encode_append, status_error, suspension_error};
 use crate::pacing::Pacer;
 use crate::transport::{Lane, TransportError};
 use crate::types::{LogId, TypeConfig};
@@ -32,7 +31,7 @@ use crate::types::{LogId, TypeConfig};
 const LARGE_BYTES: usize = 64 << 10;
 
 type Request = AppendEntriesRequest<TypeConfig>;
-type Outcome = Rpc<StreamAppendResult<TypeConfig>>;
+type Outcome = Rpc<AppendResult<TypeConfig>>;
 
 /// A stream that sends openraft's append requests and yields their results.
 pub(crate) struct Pipeline<S> {
@@ -62,8 +61,6 @@ struct InFlight {
     last: Option<LogId>,
     /// Whether the replica had already acknowledged `previous` when the request was sent.
     previous_acknowledged: bool,
-    /// Whether openraft has since created another request that ends at `last`.
-    is_shadowed: bool,
     bytes: usize,
     sent_at: Instant,
     timeout: Duration,
@@ -144,14 +141,10 @@ where
     }
 
     fn take_request(&mut self, request: Request) {
-        if request.entries.is_empty() {
-            for sent in self.in_flight.iter_mut().filter(|sent| sent.last == request.prev_log_id) {
-                sent.is_shadowed = true;
-            }
-            // While an entry is uncommitted, its commit may need the response to this request.
-            if request.leader_commit >= request.prev_log_id && !self.pacer.empty_request_delay().is_zero() {
-                return self.delay_request(request);
-            }
+        // While an entry is uncommitted, its commit may need the response to this request.
+        let is_notification = request.entries.is_empty() && request.leader_commit >= request.prev_log_id;
+        if is_notification && !self.pacer.empty_request_delay().is_zero() {
+            return self.delay_request(request);
         }
         self.delayed = None;
         self.send(request);
@@ -187,7 +180,6 @@ where
             previous,
             last: last_entry.or(previous),
             previous_acknowledged: previous.is_some() && previous <= self.peer.acknowledged(),
-            is_shadowed: false,
             bytes,
             sent_at: Instant::now(),
             timeout,
@@ -205,25 +197,13 @@ where
             self.peer.note_transfer(if response.is_ok() { sent.sent_at.elapsed() } else { sent.timeout }, sent.timeout);
         }
         let outcome = self.handle_response(&sent, response);
-        let Ok(Ok(matched)) = outcome else {
-            self.ended = true;
-            return Some(outcome);
-        };
-        let has_entries = sent.last != sent.previous;
-        if has_entries {
+        self.ended = !matches!(outcome, Ok(Ok(_)));
+        if !self.ended && sent.last != sent.previous {
             let was_needed = sent.last.is_some_and(|last| last.index > self.link.shared.committed());
             self.link.last_stall.note_response(self.to, sent.bytes, sent.sent_at, &*self.link.transport);
             self.pacer.acknowledged(sent.bytes, was_needed || self.link.last_stall.needs_cover_from(self.to));
         }
-        match (sent.is_shadowed, has_entries) {
-            (false, _) => Some(Ok(Ok(matched))),
-            (true, true) => Some(Ok(Ok(matched.min(sent.previous)))),
-            (true, false) => {
-                // There is nothing to report, but the window has room again.
-                cx.waker().wake_by_ref();
-                None
-            }
-        }
+        Some(outcome)
     }
 
     fn handle_response(&self, sent: &InFlight, response: Result<Bytes, TransportError>) -> Outcome {
@@ -235,15 +215,13 @@ where
             }
             status_error(self.to, status)
         })?;
-        let response = decode_append_response(&response).ok_or_else(|| status_error(self.to, Status::Malformed))?;
-        if response.is_conflict() && sent.previous.is_none() {
-            return Err(status_error(self.to, Status::Malformed));
-        }
-        let result = response.into_stream_result(sent.previous, sent.last);
+        let result = append_result(self.to, &response, sent.previous, sent.last)?;
         match &result {
             Ok(matched) => self.peer.acknowledge(*matched),
             // A heartbeat always follows an acknowledged entry.
-            Err(StreamAppendError::Conflict(at)) if sent.previous_acknowledged || self.lane == Lane::Control => {
+            Err(AppendError::Conflict { log_id: at, .. })
+                if sent.previous_acknowledged || self.lane == Lane::Control =>
+            {
                 tracing::error!(
                     group = self.link.shared.group,
                     peer = self.to,
@@ -253,7 +231,7 @@ where
                 self.peer.suspend();
                 return Err(suspension_error());
             }
-            Err(StreamAppendError::Conflict(_) | StreamAppendError::HigherVote(_)) => {}
+            Err(AppendError::Conflict { .. } | AppendError::HigherVote(_)) => {}
         }
         Ok(result)
     }
@@ -274,7 +252,7 @@ where
             this.ended = true;
             return Poll::Ready(Some(Err(suspension_error())));
         }
-        // Responses come first, because they may begin a deferral, and a new request may shadow them.
+        // Responses come first, because they may begin a deferral.
         let outcome = this.take_response(cx).or_else(|| {
             this.take_requests(cx);
             this.take_response(cx)

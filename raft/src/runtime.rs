@@ -19,10 +19,6 @@ use openraft_rt_tokio::TokioRuntime;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-/// openraft gives up on a heartbeat after one heartbeat interval. With a longer round trip, a leader would keep its
-/// followers but never get a lease. This minimum leaves the timeouts of heartbeats and votes to `network.rs`.
-const TIMEOUT_MIN: Duration = Duration::from_secs(1);
-
 tokio::task_local! {
     static NODE: NodeContext;
 }
@@ -91,7 +87,7 @@ impl AsyncRuntime for NodeRuntime {
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(TIMEOUT_MIN), future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

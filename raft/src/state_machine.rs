@@ -29,9 +29,7 @@ use crate::replay::{Accepted, Unreadable, Writable, validate};
 use crate::shared::{AppliedState, Shared, group_rows};
 use crate::snapshot::{SnapshotData, Snapshots};
 use crate::split::Halves;
-use crate::types::{LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig};
-
-type Snapshot = openraft::Snapshot<crate::types::CommittedLeaderId, u64, crate::types::Member, SnapshotData>;
+use crate::types::{LogId, Outcome, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Maximum number of rows to write on a runtime thread. A write of this size takes a few milliseconds, and a larger one
 /// would delay heartbeats.

@@ -13,6 +13,7 @@ use openraft::{OptionalSend, RaftTypeConfig};
 use crate::cursor::RejectReason;
 use crate::entry::{Entry, NewPayload, Proposal};
 use crate::runtime::NodeRuntime;
+use crate::snapshot::SnapshotData;
 
 /// Identifies a Raft group. The node uses 1 for the meta group, but this crate treats all groups alike.
 pub type GroupId = u64;
@@ -24,8 +25,9 @@ pub(crate) type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
 pub(crate) type LogId = openraft::LogId<CommittedLeaderId>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
 pub(crate) type Membership = openraft::Membership<u64, Member>;
-pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Member>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, Member>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
+pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, SnapshotData>;
 
 /// The type configuration for openraft.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +41,8 @@ impl RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<NodeId, Member>;
     type Payload = NewPayload;
     type Entry = Entry;
     type AsyncRuntime = NodeRuntime;

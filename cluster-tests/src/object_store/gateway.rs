@@ -63,7 +63,7 @@ fn acceptor(ca_file: &Path) -> TlsAcceptor {
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_string()]).expect("a certificate");
     std::fs::write(ca_file, identity.cert.pem()).expect("write the certificate");
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-    let tls = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let tls = rustls::ServerConfig::builder_with_provider(crate::secure::tls_provider());
     let tls = tls.with_safe_default_protocol_versions().expect("supported").with_no_client_auth();
     TlsAcceptor::from(Arc::new(tls.with_single_cert(vec![identity.cert.der().clone()], key).expect("a matching key")))
 }

@@ -334,7 +334,7 @@ async fn terminate_tls(port: u16, ca_file: &Path) -> u16 {
     let generated = rcgen::generate_simple_self_signed(["localhost".into()]).expect("a certificate");
     std::fs::write(ca_file, generated.cert.pem()).expect("written");
     let key = PrivateKeyDer::Pkcs8(generated.signing_key.serialize_der().into());
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = rustls::ServerConfig::builder_with_provider(bristlecone_cluster_tests::secure::tls_provider());
     let config = config.with_safe_default_protocol_versions().expect("supported").with_no_client_auth();
     let config = config.with_single_cert(vec![generated.cert.der().clone()], key).expect("a valid key");
     let (acceptor, listener) =

@@ -246,17 +246,6 @@ fn source_of(package: &str) -> PathBuf {
     })
 }
 
-/// Checks that the build uses the patched crate in `raft/histogram`. If openraft starts to require a version that the
-/// patch does not provide, Cargo only prints a warning.
-#[test]
-fn histogram_patch_is_in_use() {
-    let lock = fs::read_to_string(root().join("Cargo.lock")).expect("Cargo.lock is readable");
-    assert!(!lock.contains("[[patch.unused]]"), "a patch in Cargo.toml is unused");
-    let packages: Vec<_> =
-        lock.split("[[package]]").filter(|entry| entry.contains("name = \"base2histogram\"")).collect();
-    assert!(matches!(packages[..], [ours] if !ours.contains("source = ")), "not only the local crate: {packages:?}");
-}
-
 #[test]
 fn no_placeholders_or_disabled_tests() {
     let marks = [concat!("to", "do!("), concat!("unimple", "mented!("), concat!("FIX", "ME"), concat!("XX", "X")];

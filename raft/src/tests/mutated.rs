@@ -141,7 +141,7 @@ proptest! {
     ) {
         let chunk = SnapshotChunk { transfer, file: 1, offset: 77, crc: crc32c::crc32c(&tail), ..Default::default() };
         let (vote, last) = (Some(record::Vote::default()), Some(record::LogId::default()));
-        let rpc = VoteRequest { vote, last, transfer: true };
+        let rpc = VoteRequest { vote, last, transfer_from: vote };
         let open = SnapshotOpen { transfer, ..SnapshotOpen::default() };
         let requests = [
             frame::request_with(Kind::SnapshotChunk, 3, &chunk, &tail),

@@ -167,15 +167,16 @@ impl metrics::Recorder for Recorder {
     }
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        self.series(key, Kind::Counter).map_or_else(Counter::noop, Counter::from_arc)
+        self.series(key, Kind::Counter).map_or_else(Counter::noop, |series| Counter::from_arc(series))
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        self.series(key, Kind::Gauge).map_or_else(Gauge::noop, Gauge::from_arc)
+        self.series(key, Kind::Gauge).map_or_else(Gauge::noop, |series| Gauge::from_arc(series))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        self.series(key, Kind::Histogram(Buckets::Seconds)).map_or_else(Histogram::noop, Histogram::from_arc)
+        self.series(key, Kind::Histogram(Buckets::Seconds))
+            .map_or_else(Histogram::noop, |series| Histogram::from_arc(series))
     }
 }
 

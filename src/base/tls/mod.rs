@@ -49,6 +49,10 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// Returns the cryptography for rustls. It is never installed as the process's default, which belongs to the
 /// application that embeds a node.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc would be a second cryptography library"
+)]
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| rustls::crypto::ring::default_provider().into());
     Arc::clone(&PROVIDER)

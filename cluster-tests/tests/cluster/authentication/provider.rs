@@ -31,7 +31,7 @@ impl Provider {
         let url = format!("{scheme}://{}", listener.local_addr().expect("bound"));
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_string()]).expect("a certificate");
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        let tls = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let tls = rustls::ServerConfig::builder_with_provider(bristlecone_cluster_tests::secure::tls_provider());
         let tls = tls.with_safe_default_protocol_versions().expect("supported").with_no_client_auth();
         let tls = tls.with_single_cert(vec![identity.cert.der().clone()], key).expect("a matching key");
         let (acceptor, state) = (TlsAcceptor::from(Arc::new(tls)), Arc::<Mutex<State>>::default());

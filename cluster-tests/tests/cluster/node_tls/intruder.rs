@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::Node;
+use bristlecone_cluster_tests::secure::tls_provider;
 use bristlecone_proto::Message;
 use bristlecone_proto::node::{Hello, Request, Response, request, response};
 use bristlecone_proto::record::Keyring;
 use rcgen::{CertificateParams, Issuer, KeyPair, SanType};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, ServerConfig, SignatureScheme};
 use sha2::{Digest, Sha256};
@@ -130,7 +130,7 @@ pub async fn ask(
 pub async fn man_in_the_middle(target: String) -> String {
     let Certified { certificate, key } =
         Certified::self_signed(&CertificateParams::new([ANONYMOUS.to_string()]).expect("a name"));
-    let config = ServerConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions();
+    let config = ServerConfig::builder_with_provider(tls_provider()).with_safe_default_protocol_versions();
     let config = config.expect("TLS").with_no_client_auth().with_single_cert(vec![certificate.into()], key.into());
     let acceptor = TlsAcceptor::from(Arc::new(config.expect("a matching key")));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -148,8 +148,7 @@ pub async fn man_in_the_middle(target: String) -> String {
 }
 
 async fn connect(address: &str, server_name: &str, own: Option<&Certified>) -> anyhow::Result<TlsStream<TcpStream>> {
-    let config =
-        ClientConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions()?;
+    let config = ClientConfig::builder_with_provider(tls_provider()).with_safe_default_protocol_versions()?;
     let config = config.dangerous().with_custom_certificate_verifier(Arc::new(Credulous));
     let config = match own {
         Some(own) => config.with_client_auth_cert(
@@ -224,6 +223,6 @@ impl ServerCertVerifier for Credulous {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
+        tls_provider().signature_verification_algorithms.supported_schemes()
     }
 }
