@@ -8,10 +8,10 @@ use std::path::PathBuf;
 
 use heck::{ToSnakeCase, ToUpperCamelCase};
 use prost::Message;
+use prost_build::Config;
 use prost_types::{DescriptorProto, FileDescriptorProto, FileDescriptorSet, MessageOptions};
 use protox::Compiler;
 use protox::file::{ChainFileResolver, DescriptorSetFileResolver, GoogleFileResolver, IncludeFileResolver};
-use tonic_prost_build::Config;
 
 const OWN_FILES: &[&str] = &[
     "bristlecone/record.proto",
@@ -140,8 +140,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for &path in BOXED {
         config.boxed(path);
     }
-    let servers = tonic_prost_build::configure().build_client(false).codec_path("crate::grpc::MessageCodec");
-    servers.compile_fds_with_config(own, config)?;
+    config.compile_fds(own)?;
     Ok(())
 }
 

@@ -11,8 +11,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bristlecone_api::auth::{Caller, Guard, Method, Requirement};
+use bristlecone_api::auth::{Caller, Guard};
 use bristlecone_api::frontend::admin_service::{Admin, remove_replaced};
+use bristlecone_api::frontend::rpcs::routes::{self, Route};
 use bristlecone_control::peer_service::PeerHandler;
 use bristlecone_engine::metadata::feature_level::reported_by;
 use bristlecone_engine::metadata::{META_GROUP, Meta, MetaView};
@@ -86,10 +87,11 @@ impl Handler for JoinHandler {
             let (Some(request::Kind::Join(join)), Some(gatekeeper)) = (&request.kind, this.gatekeeper.get()) else {
                 return this.inner.request(from, request).await;
             };
-            let caller = match gatekeeper.begin_record("AdmitNode", &join.member.clone().unwrap_or_default()).await {
-                Ok(caller) => caller,
-                Err(rejection) => return Response { kind: Some(response::Kind::Failed(rejection)) },
-            };
+            let caller =
+                match gatekeeper.begin_record(&routes::ADMIT_NODE, &join.member.clone().unwrap_or_default()).await {
+                    Ok(caller) => caller,
+                    Err(rejection) => return Response { kind: Some(response::Kind::Failed(rejection)) },
+                };
             let response = this.inner.request(from, request).await;
             let failure = match &response.kind {
                 Some(response::Kind::Join(JoinReply { member: Some(member), .. })) => {
@@ -166,9 +168,8 @@ impl Gatekeeper {
     }
 
     /// Begins the audit record of an operation on `member`.
-    async fn begin_record(&self, name: &'static str, member: &Member) -> Result<Caller, Rejection> {
-        let method = Method { service: "bristlecone.node", name, requirement: Requirement::ClusterAdmin };
-        let caller = self.guard.peer(method, member.name.clone());
+    async fn begin_record(&self, route: &Route, member: &Member) -> Result<Caller, Rejection> {
+        let caller = self.guard.peer(route.method, member.name.clone());
         let ids = vec![("name", member.name.clone()), ("internal_address", member.internal_address.clone())];
         caller.begin("", ids).await.map(|()| caller)
     }
@@ -203,7 +204,7 @@ impl Gatekeeper {
             return Err((Conflict::Silent, "is a member, but does not respond".into()));
         }
         let remove = async {
-            let caller = self.begin_record("ReplaceNode", old).await?;
+            let caller = self.begin_record(&routes::REPLACE_NODE, old).await?;
             let removed = remove_replaced(&self.admin, node_id, Instant::now() + REMOVAL_TIMEOUT).await;
             caller.finish(|| removed.as_ref().err().map(|rejection| rejection.code));
             removed

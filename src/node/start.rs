@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use bristlecone_api::frontend::batch;
-use bristlecone_api::grpc::{self, ApiService};
+use bristlecone_api::grpc::ApiService;
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::in_flight::InFlight;
 use bristlecone_base::live_charts::Statistics;
@@ -24,7 +24,6 @@ use bristlecone_transport::{Identity, Peers, Policy};
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use tonic::service::Routes;
 
 use super::joins::{Gatekeeper, JoinHandler};
 use super::ports::{Listeners, Ports};
@@ -279,7 +278,7 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
     node_tls.follow(meta, &seeds);
     let (peers, guard) = (reconciler.peers.clone(), Arc::clone(&ports.guard));
-    joins.set_gatekeeper(Gatekeeper::new(&identity, meta.clone(), peers, admin.clone(), guard));
+    joins.set_gatekeeper(Gatekeeper::new(&identity, meta.clone(), peers, admin, guard));
     env.tasks.spawn(token_keys::follow(frontend.tokens().clone(), meta.watch(), Arc::clone(&env.clock)));
     server.set_service(peer_service);
     env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));
@@ -312,7 +311,7 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     env.tasks.spawn(dynamic.watch(env.tasks.clone()));
     // Create the namespaces before serving the API, so that the first client finds them.
     namespaces::ensure(&config, &env, meta.clone(), frontend.clone()).await;
-    let api_service = ApiService::new(frontend, Routes::new(grpc::admin_server(admin)));
+    let api_service = ApiService::new(frontend);
     let (frontend, batch_workers) = (api_service.frontend().clone(), InFlight::default());
     let batch_work = batch::job::work(frontend, env.tasks.clone(), queues.internal_work(), batch_workers.clone());
     env.tasks.spawn_service("batch worker", batch_work);

@@ -143,7 +143,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         env.clock.clone(),
     );
     let (shard_context, archiver, outbound) = shard_context(config, env, base, &clients, read_failures);
-    let frontend = frontend(env, base, &clients, shard_context.test_clock.clone());
+    let frontend = frontend(env, base, &clients, admin.clone(), shard_context.test_clock.clone());
     let deletion =
         NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
     let jobs = [
@@ -291,8 +291,15 @@ fn shard_context(
     (ctx, archiver.run(epochs).boxed(), outbound::run(services, shards.clone(), call_epochs).boxed())
 }
 
-fn frontend(env: &Env, base: &Foundation, clients: &Clients, test_clock: Option<Arc<TestClock>>) -> Frontend {
+fn frontend(
+    env: &Env,
+    base: &Foundation,
+    clients: &Clients,
+    admin: Admin,
+    test_clock: Option<Arc<TestClock>>,
+) -> Frontend {
     Frontend::new(Backends {
+        admin,
         workflows: WorkflowClient::new(clients.router.clone(), clients.history.clone(), env.tasks.clone()),
         router: clients.router.clone(),
         history: clients.history.clone(),

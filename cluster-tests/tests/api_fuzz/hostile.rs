@@ -1,20 +1,25 @@
 //! Attacks every client port, anonymously and as a tenant, while another tenant and the operator do their work.
 //!
-//! Each connection draws its port, its credentials, whether it reads responses, and the shape of its calls. The nodes
-//! run in memory cgroups, so the kernel kills one that exceeds its limit.
+//! The calls are those of the server's table, and the tenant's namespace is full (`full.rs`). First each of its large
+//! reads is sent hundreds of times without reading a response. Then each connection draws its call, its credentials,
+//! whether it reads responses, and the shape of its requests. The nodes run in memory cgroups, so the kernel kills one
+//! that exceeds its limit.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_api::auth::Requirement;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::jwt::TokenIssuer;
 use bristlecone_cluster_tests::limits::Limit;
 use bristlecone_cluster_tests::mode::{is_full, setting};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::{Cluster, until, within};
 use bristlecone_proto::Message;
+use bristlecone_proto::admin::{ListConcurrencyLimitsRequest, ListConcurrencyLimitsResponse};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleNexusOperationCommandAttributes};
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowType};
@@ -23,7 +28,9 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_tier::tier;
 use bytes::Bytes;
-use prost_reflect::MethodDescriptor;
+use futures::future::join_all;
+use h2::client::ResponseFuture;
+use prost_reflect::DynamicMessage;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -32,10 +39,11 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::MEMORY_LIMIT_MIB;
+use super::calls::{self, Call, Port};
 use super::client::Client;
 use super::generate::Generator;
 use super::value::Names;
+use super::{MEMORY_LIMIT_MIB, full};
 
 const ATTACKER: &str = "attacker";
 const VICTIM: &str = "victim";
@@ -44,33 +52,28 @@ const CONNECTIONS: u64 = 24;
 const HOLD_TIME: Duration = Duration::from_secs(4);
 /// The most that one connection sends.
 const CONNECTION_BYTES_MAX: usize = 8 << 20;
-const OTHER_RPCS: [&str; 6] = [
-    "/grpc.health.v1.Health/Check",
-    "/grpc.health.v1.Health/Watch",
-    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-    "/bristlecone.admin.v1.AdminService/WhoAmI",
-    "/temporal.api.workflowservice.v1.WorkflowService/GetSystemInfo",
-    "/unknown.Service/Method",
-];
-const ROUTES: [&str; 10] = [
-    "/",
-    "/app.js",
-    "/metrics",
-    "/readyz",
-    "/openapi.json",
-    "/api/v1/namespaces",
-    "/api/v1/system-info",
-    "/api/v1/namespaces/attacker/workflows/w",
-    "/namespaces/attacker/task-queues/q/nexus-services/s/o",
-    "/nexus/callback",
-];
+/// A response of this size is worth a flood.
+const LARGE_BYTES: usize = 16 << 10;
+/// The calls of a flood. With responses of 1 MB, they exceed the memory limit.
+const FLOOD_CALLS: usize = 800;
 
-/// The addresses and credentials that the attackers have.
+/// The addresses, calls and credentials that the attackers have.
 struct Targets {
-    /// Each port, and whether it speaks gRPC.
-    ports: Vec<(String, bool)>,
-    token: String,
-    methods: Vec<MethodDescriptor>,
+    addresses: Vec<(Port, String)>,
+    calls: BTreeMap<Port, Vec<Call>>,
+    admin_token: String,
+    writer_token: String,
+}
+
+/// The calls of one connection.
+struct Attack {
+    address: String,
+    head: http::Request<()>,
+    body: Bytes,
+    calls: usize,
+    is_finished: bool,
+    /// The bytes that each response may send.
+    window: u32,
 }
 
 #[tier(ci, alone, slow, needs(cgroups))]
@@ -79,15 +82,12 @@ async fn hostile_callers_harm_nobody_else() {
     let time = Duration::from_secs(setting("BRISTLECONE_FUZZ_SECONDS", if is_full() { 600 } else { 15 }));
     let mut cluster = Cluster::unstarted("hostile", 3);
     let issuer = TokenIssuer::new(&cluster.node(1).dir);
-    let (mut ports, mut limits) = (Vec::new(), Vec::new());
+    let (mut addresses, mut limits) = (Vec::new(), Vec::new());
     for number in cluster.numbers() {
         let [console, metrics] = [free_port(), free_port()];
-        ports.extend([
-            (cluster.address(number), true),
-            (cluster.address(number), true),
-            (cluster.http_address(number), false),
-        ]);
-        ports.extend([console, metrics].map(|port| (format!("127.0.0.1:{port}"), false)));
+        addresses.extend([(Port::Grpc, cluster.address(number)), (Port::Http, cluster.http_address(number))]);
+        addresses.push((Port::Console, format!("127.0.0.1:{console}")));
+        addresses.push((Port::Metrics, format!("127.0.0.1:{metrics}")));
         let flags = &mut cluster.node(number).flags;
         flags.extend([format!("--ui-port={console}"), format!("--metrics-port={metrics}")]);
         flags.extend(issuer.flags().into_iter().chain([format!("--memory-limit={MEMORY_LIMIT_MIB}MiB")]));
@@ -112,20 +112,24 @@ async fn hostile_callers_harm_nobody_else() {
         client("temporal-system:admin").call::<_, ()>(0, &register).await.expect("registered");
     }
 
-    let targets =
-        Arc::new(Targets { ports, token: issuer.token(ATTACKER, &["attacker:write"]), methods: super::methods() });
+    let (victim, attacker) = (client("victim:write"), client("attacker:admin"));
+    full::fill(&attacker, ATTACKER).await;
+    let [admin_token, writer_token] = ["attacker:admin", "attacker:write"].map(|role| issuer.token(ATTACKER, &[role]));
+    let targets = Arc::new(Targets { addresses, calls: calls::all(ATTACKER), admin_token, writer_token });
+    let mut rounds = flood_large_reads(&targets, &attacker, &victim).await;
+    assert_eq!(count_limits(&attacker).await, full::LIMITS, "the pages have every limit");
+
     let (mut attackers, end) = (JoinSet::new(), Instant::now() + time);
     for number in 0..CONNECTIONS {
         let (targets, mut rng) = (Arc::clone(&targets), StdRng::seed_from_u64(seed * CONNECTIONS + number));
         attackers.spawn(async move {
             while Instant::now() < end {
                 // The server may close the connection, or never read from it.
-                drop(tokio::join!(timeout(2 * HOLD_TIME, attack(&targets, &mut rng)), sleep_for(HOLD_TIME)));
+                let attack = draw_attack(&targets, &mut rng).send(async |_| sleep_for(HOLD_TIME).await);
+                drop(tokio::join!(timeout(2 * HOLD_TIME, attack), sleep_for(HOLD_TIME)));
             }
         });
     }
-    let (victim, attacker) = (client("victim:write"), client("attacker:write"));
-    let mut rounds = 0;
     while Instant::now() < end {
         run_workflow(&victim, VICTIM, rounds, finish()).await.expect("another tenant's workflow succeeds");
         if rounds % 20 == 0 {
@@ -155,75 +159,158 @@ fn terms(cluster: &Cluster, token: &str) -> anyhow::Result<Vec<Value>> {
     Ok(groups.iter().map(|group| group["term"].clone()).collect())
 }
 
-/// Opens one connection, sends calls, and holds them.
-async fn attack(targets: &Targets, rng: &mut StdRng) -> anyhow::Result<()> {
-    let (address, is_grpc) = targets.ports.choose(rng).expect("there are ports");
-    let (token, window) =
-        (rng.random_bool(0.5).then_some(&targets.token), if rng.random_bool(0.6) { 0 } else { 1 << 16 });
-    let socket = TcpStream::connect(address).await?;
-    let (mut sender, connection) = h2::client::Builder::new().initial_window_size(window).handshake(socket).await?;
-    let (head, body) = draw_call(targets, rng, *is_grpc);
-    // An unfinished body lacks its last byte.
-    let (is_finished, calls) = (rng.random_bool(0.7), (CONNECTION_BYTES_MAX / (body.len() + 4_096)).clamp(1, 1_000));
-    let body = body.slice(..body.len().saturating_sub(usize::from(!is_finished)));
-    let mut head = head.uri(format!("http://{address}{}", draw_path(targets, rng, *is_grpc)));
-    if let Some(token) = token {
-        head = head.header("authorization", format!("Bearer {token}"));
-    }
-    let head = head.body(())?;
-    let send = async {
-        let mut held = Vec::new();
-        for _ in 0..calls {
-            sender = sender.ready().await?;
-            let (response, mut stream) = sender.send_request(head.clone(), false)?;
-            drop(stream.send_data(body.clone(), is_finished));
-            held.push((response, stream));
+/// Floods one node with each read that has a large response, by gRPC and through the console, while another tenant
+/// runs a workflow. Returns the number of those workflows.
+async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client) -> usize {
+    let (mut flooded, mut rounds) = (BTreeSet::new(), 0);
+    for call in targets.calls[&Port::Grpc].iter().filter(|call| !call.may_wait) {
+        let (Some(method), Some(input)) = (call.method, &call.input) else { continue };
+        let request = full::largest_read(input, ATTACKER);
+        let encoded = prost::Message::encode_to_vec(&request).into();
+        if method.requirement != Requirement::NamespaceRead
+            || !attacker.fetch(0, &call.path, encoded).await.is_ok_and(|response| response.len() >= LARGE_BYTES)
+        {
+            continue;
         }
-        sleep_for(HOLD_TIME).await;
-        anyhow::Ok(())
-    };
-    tokio::select! {
-        closed = connection => Ok(closed?),
-        sent = send => sent,
+        flooded.insert(method.name);
+        let in_console = targets.calls[&Port::Console].iter().find(|other| other.input == call.input);
+        for call in [call, in_console.expect("the console serves every RPC")] {
+            let (_, address) = targets.addresses.iter().find(|(port, _)| *port == call.port).expect("it is served");
+            let head = head(call, address, Some(&targets.writer_token)).body(()).expect("a valid request");
+            let body = body(call, false, &encode(call, &request));
+            // The console's port takes fewer calls on one connection.
+            let connections = if call.port == Port::Grpc { 1 } else { 4 };
+            let floods = (0..connections).map(|connection| {
+                let (address, head, body) = (address.clone(), head.clone(), body.clone());
+                let attack =
+                    Attack { address, head, body, calls: FLOOD_CALLS / connections, is_finished: true, window: 0 };
+                attack.send(async move |responses| {
+                    let workflow = run_workflow(victim, VICTIM, rounds + connection, finish());
+                    let (_unread, outcome) = tokio::join!(join_all(responses), workflow);
+                    outcome.unwrap_or_else(|error| panic!("another tenant failed during {}: {error}", call.path));
+                })
+            });
+            for outcome in within(&call.path, 2 * RECOVERY_TIMEOUT, join_all(floods)).await {
+                outcome.expect("the flood is sent");
+            }
+            rounds += connections;
+        }
+    }
+    let expected = ["ListConcurrencyLimits", "ListSchedules", "ListTaskQueues", "ListWorkflowExecutions"];
+    assert!(flooded.is_superset(&expected.into()), "only {flooded:?} have large responses");
+    rounds
+}
+
+async fn count_limits(client: &Client) -> usize {
+    let (mut request, mut count) =
+        (ListConcurrencyLimitsRequest { namespace: ATTACKER.into(), ..Default::default() }, 0);
+    loop {
+        let page: ListConcurrencyLimitsResponse = client.call(1, &request).await.expect("a page");
+        count += page.queues.len();
+        if page.next_page_token.is_empty() {
+            return count;
+        }
+        request.next_page_token = page.next_page_token;
     }
 }
 
-fn draw_path(targets: &Targets, rng: &mut StdRng, is_grpc: bool) -> String {
-    match targets.methods.choose(rng) {
-        Some(method) if is_grpc && rng.random_bool(0.5) => {
-            format!("/{}/{}", method.parent_service().full_name(), method.name())
+impl Attack {
+    /// Opens a connection, sends the calls, and holds them until `hold` completes. The server may close it earlier.
+    async fn send(self, hold: impl AsyncFnOnce(Vec<ResponseFuture>)) -> anyhow::Result<()> {
+        let socket = TcpStream::connect(&self.address).await?;
+        let mut client = h2::client::Builder::new();
+        let (mut sender, connection) = client.initial_window_size(self.window).handshake(socket).await?;
+        // Dropping the set closes the connection.
+        let mut task = JoinSet::new();
+        task.spawn(connection);
+        let (mut responses, mut streams) = (Vec::new(), Vec::new());
+        for _ in 0..self.calls {
+            let Ok(ready) = sender.ready().await else { break };
+            sender = ready;
+            let Ok((response, mut stream)) = sender.send_request(self.head.clone(), false) else { break };
+            drop(stream.send_data(self.body.clone(), self.is_finished));
+            responses.push(response);
+            streams.push(stream);
         }
-        _ => (*if is_grpc { &OTHER_RPCS[..] } else { &ROUTES[..] }.choose(rng).expect("there are paths")).to_owned(),
+        hold(responses).await;
+        Ok(())
     }
 }
 
-fn draw_call(targets: &Targets, rng: &mut StdRng, is_grpc: bool) -> (http::request::Builder, Bytes) {
-    let mut head =
-        http::Request::builder().header("content-type", if is_grpc { "application/grpc" } else { "application/json" });
+fn draw_attack(targets: &Targets, rng: &mut StdRng) -> Attack {
+    let port = *[Port::Grpc, Port::Grpc, Port::Http, Port::Console, Port::Metrics].choose(rng).expect("not empty");
+    let addresses: Vec<_> = targets.addresses.iter().filter(|(served, _)| *served == port).collect();
+    let (_, address) = addresses.choose(rng).expect("each node has the port");
+    // There are far more RPCs than other calls.
+    let wants_rpc = port != Port::Metrics && rng.random_bool(0.6);
+    let calls: Vec<&Call> = targets.calls[&port].iter().filter(|call| call.input.is_some() == wants_rpc).collect();
+    let call = *calls.choose(rng).expect("there are calls");
+    // The namespace must survive its own admin.
+    let may_end_namespace = call.method.is_some_and(|method| method.name.ends_with("Namespace"));
+    let token = if may_end_namespace { &targets.writer_token } else { &targets.admin_token };
     // Errors quote invalid headers.
-    let (invalid, long) = ("9".repeat(4_000), "9999H".to_owned());
-    head = head.header("grpc-timeout", if rng.random_bool(0.3) { invalid } else { long });
-    let (is_compressed, message) = match rng.random_range(0..5) {
-        0 => (false, Vec::new()),
-        1 => (true, empty_gzip_blocks(*[100, 6_400, 700_000].choose(rng).expect("there are sizes"))),
-        2 if is_grpc => (false, heavy_request().encode_to_vec()),
-        2 => (false, format!(r#"{{"input":[{}0]}}"#, "[],".repeat(600_000)).into_bytes()),
-        3 if !is_grpc => (false, "[".repeat(100_000).into_bytes()),
-        _ => {
-            let method = targets.methods.choose(rng).expect("there are methods");
+    let timeout = if rng.random_bool(0.3) { "9".repeat(4_000) } else { "9999H".to_owned() };
+    let mut head = head(call, address, rng.random_bool(0.6).then_some(token)).header("grpc-timeout", timeout);
+    let (is_compressed, message) = draw_message(call, rng);
+    if is_compressed {
+        head = head.header(if port == Port::Grpc { "grpc-encoding" } else { "content-encoding" }, "gzip");
+    }
+    let mut body = body(call, is_compressed, &message);
+    if port == Port::Grpc && body.len() < 1 << 16 && rng.random_bool(0.2) {
+        body = body.repeat(32).into();
+    }
+    let is_finished = rng.random_bool(0.7);
+    Attack {
+        address: address.clone(),
+        head: head.body(()).expect("a valid request"),
+        calls: (CONNECTION_BYTES_MAX / (body.len() + 4_096)).clamp(1, 1_000),
+        // An unfinished body lacks its last byte.
+        body: body.slice(..body.len().saturating_sub(usize::from(!is_finished))),
+        is_finished,
+        window: if rng.random_bool(0.6) { 0 } else { 1 << 16 },
+    }
+}
+
+/// Returns a request, and whether it is compressed.
+fn draw_message(call: &Call, rng: &mut StdRng) -> (bool, Vec<u8>) {
+    let is_grpc = call.port == Port::Grpc;
+    let message = match (rng.random_range(0..6), &call.input) {
+        (0, _) => return (true, empty_gzip_blocks(*[100, 6_400, 700_000].choose(rng).expect("there are sizes"))),
+        (1, _) if is_grpc => heavy_request().encode_to_vec(),
+        (1, _) => format!(r#"{{"input":[{}0]}}"#, "[],".repeat(600_000)).into_bytes(),
+        (2, _) if !is_grpc => "[".repeat(100_000).into_bytes(),
+        (3, Some(input)) => encode(call, &full::largest_read(input, ATTACKER)),
+        (3, None) if !is_grpc => format!(r#"{{"text":"{}"}}"#, "*a* ".repeat(2_000)).into_bytes(),
+        (_, Some(input)) => {
             let names: Names =
                 ["namespace", "task queue", "id", "new id"].map(|name| (name, Bytes::from(ATTACKER))).into();
-            (false, Generator::new(rng).request(&method.input(), None, 0.7).encode(&names))
+            let encoded = Generator::new(rng).request(input, None, 0.7).encode(&names);
+            DynamicMessage::decode(input.clone(), &*encoded).map_or(encoded.clone(), |request| encode(call, &request))
         }
+        (_, None) => Vec::new(),
     };
-    if is_compressed {
-        head = head.header(if is_grpc { "grpc-encoding" } else { "content-encoding" }, "gzip");
+    (false, message)
+}
+
+fn head(call: &Call, address: &str, token: Option<&String>) -> http::request::Builder {
+    let head = http::Request::builder()
+        .method(call.verb)
+        .uri(format!("http://{address}{}", call.path))
+        .header("content-type", if call.port == Port::Grpc { "application/grpc" } else { "application/json" })
+        .header("x-bristlecone-console", "1");
+    token.into_iter().fold(head, |head, token| head.header("authorization", format!("Bearer {token}")))
+}
+
+fn encode(call: &Call, request: &DynamicMessage) -> Vec<u8> {
+    match call.port {
+        Port::Grpc => prost::Message::encode_to_vec(request),
+        Port::Http | Port::Console | Port::Metrics => serde_json::to_vec(request).unwrap_or_default(),
     }
-    if !is_grpc {
-        return (head.method(if message.is_empty() { "GET" } else { "POST" }), message.into());
-    }
-    let frame = [&[u8::from(is_compressed)], &(message.len() as u32).to_be_bytes()[..], &message].concat();
-    (head.method("POST"), frame.repeat(if frame.len() < 1 << 16 && rng.random_bool(0.5) { 32 } else { 1 }).into())
+}
+
+fn body(call: &Call, is_compressed: bool, message: &[u8]) -> Bytes {
+    let prefix = [&[u8::from(is_compressed)], &(message.len() as u32).to_be_bytes()[..]].concat();
+    [if call.port == Port::Grpc { &prefix[..] } else { &[] }, message].concat().into()
 }
 
 /// Returns a gzip stream that has no content, but takes time to decompress.

@@ -16,8 +16,10 @@
 
 #![allow(clippy::indexing_slicing, reason = "an out-of-bounds index should fail the test")]
 
+mod calls;
 mod client;
 mod fixture;
+mod full;
 mod generate;
 mod hostile;
 mod value;

@@ -246,6 +246,17 @@ fn source_of(package: &str) -> PathBuf {
     })
 }
 
+/// Authorization takes a `Method`, so a call that has none from the table cannot be served.
+#[test]
+fn calls_are_declared_only_in_the_table() {
+    let is_exempt = |name: &str| name.starts_with("src/api/frontend/rpcs") || name.ends_with("tests.rs");
+    let declares =
+        |text: &str| text.contains(concat!("Method {", " service")) || text.contains(concat!("= Method", " {"));
+    let found =
+        sources().into_iter().filter(|(name, text)| name.starts_with("src/") && !is_exempt(name) && declares(text));
+    assert_none(found.map(|(name, _)| name).collect());
+}
+
 #[test]
 fn no_placeholders_or_disabled_tests() {
     let marks = [concat!("to", "do!("), concat!("unimple", "mented!("), concat!("FIX", "ME"), concat!("XX", "X")];

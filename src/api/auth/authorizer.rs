@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use futures::future::BoxFuture;
 
-use super::Claims;
+use super::{Claims, Roles};
 
 /// The scope of an RPC: one namespace or the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +47,8 @@ pub struct CallTarget<'a> {
     pub namespace: &'a str,
     /// The permission that the RPC declares.
     pub permission: Permission,
+    /// A role that may make this call without that permission.
+    pub narrow_role: Option<Roles>,
 }
 
 /// The result of authorization.

@@ -10,30 +10,9 @@ use super::{Access, Authorizer, CallTarget, Claims, Decision, Roles, Scope};
 pub(super) const NO_CREDENTIALS: &str =
     "the call has no credentials; send an API key or a JWT, or connect with a client certificate that has a role";
 
-/// The methods that the SDKs' workers call. Workers read histories to replay them.
-const WORKER_METHODS: [&str; 17] = [
-    "DescribeNamespace",
-    "GetWorkflowExecutionHistory",
-    "PollActivityTaskQueue",
-    "PollNexusTaskQueue",
-    "PollWorkflowTaskQueue",
-    "RecordActivityTaskHeartbeat",
-    "RecordWorkerHeartbeat",
-    "ResetStickyTaskQueue",
-    "RespondActivityTaskCanceled",
-    "RespondActivityTaskCompleted",
-    "RespondActivityTaskFailed",
-    "RespondNexusTaskCompleted",
-    "RespondNexusTaskFailed",
-    "RespondQueryTaskCompleted",
-    "RespondWorkflowTaskCompleted",
-    "RespondWorkflowTaskFailed",
-    "ShutdownWorker",
-];
-
 /// Allows a call if the caller has the role that the RPC declares, or a higher one: `admin` includes `write`, and
 /// `write` includes `read`. System roles apply to the cluster and to every namespace. The `worker` role allows nothing.
-/// The roles `tasks` and `metrics` each allow a few methods.
+/// The roles `tasks` and `metrics` allow the methods that name them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DefaultAuthorizer;
 
@@ -57,9 +36,7 @@ fn decide(claims: Option<&Claims>, target: CallTarget<'_>) -> Decision {
     let namespace =
         Some(target.namespace).filter(|name| target.permission.scope == Scope::Namespace && !name.is_empty());
     let held = claims.system | namespace.and_then(|name| claims.namespaces.get(name)).copied().unwrap_or_default();
-    let is_worker_call = held.contains(Roles::TASKS) && WORKER_METHODS.contains(&target.method);
-    let is_scrape = held.contains(Roles::METRICS) && target.method == "GetMetrics";
-    if held.with_included().contains(needed) || is_worker_call || is_scrape {
+    if held.with_included().contains(needed) || target.narrow_role.is_some_and(|role| held.contains(role)) {
         return Decision::Allow;
     }
     let place = match (namespace, target.permission.scope) {
@@ -78,7 +55,8 @@ mod tests {
 
     fn allows(claims: &Claims, requirement: Requirement, namespace: &str) -> bool {
         let permission = requirement.permission().expect("it needs a role");
-        decide(Some(claims), CallTarget { service: "S", method: "M", namespace, permission }) == Decision::Allow
+        decide(Some(claims), CallTarget { service: "S", method: "M", namespace, permission, narrow_role: None })
+            == Decision::Allow
     }
 
     #[test]

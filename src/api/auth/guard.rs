@@ -1,7 +1,7 @@
 //! Combines the claim mapper, the authorizer and the audit log into the checks that every client call passes.
 //!
 //! # Contract
-//! 1. [`Guard::authenticate`] runs before the request is read, and returns the [`Caller`].
+//! 1. [`Guard::admit`] runs before the request is read, and returns the [`Caller`]. It authorizes a cluster-wide call.
 //! 2. [`Caller::authorize`] runs once the namespace is known, before the call uses any shared resource.
 //!    [`Caller::confirm`] precedes it, because the caller decides when its request arrives.
 //! 3. [`Caller::begin`] and [`Caller::finish`] record an audited call and its outcome. A call that is dropped between
@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::audit::{AuditLog, Event, Outcome, bounded};
 use super::default_authorizer::NO_CREDENTIALS;
 use super::{
-    AuthError, Authorizer, CallTarget, ClaimMapper, Claims, Credentials, Decision, Method, Requirement, Roles,
+    Audit, AuthError, Authorizer, CallTarget, ClaimMapper, Claims, Credentials, Decision, Method, Requirement, Roles,
 };
 
 /// How long the claim mapper may take. The call has no other time limit until it is authenticated.
@@ -147,13 +147,16 @@ impl Guard {
         Ok(Some(Arc::new(caller)))
     }
 
-    /// Authenticates and authorizes a call that concerns no namespace.
+    /// Authenticates a call, and authorizes it unless that needs the namespace in its request.
     ///
     /// # Errors
     /// As for [`Guard::authenticate`] and [`Caller::authorize`].
     pub async fn admit(self: &Arc<Self>, method: Method, origin: Origin<'_>) -> Result<Option<Arc<Caller>>, Refusal> {
         let Some(caller) = self.authenticate(method, origin).await? else { return Ok(None) };
-        caller.authorize("").await.map(|()| Some(caller))
+        if !method.requirement.needs_namespace() {
+            caller.authorize("").await?;
+        }
+        Ok(Some(caller))
     }
 
     /// Counts and records a call that failed before it had credentials that the claim mapper could check.
@@ -184,7 +187,7 @@ impl Guard {
 
     /// Returns whether calls of `method` are authorized or recorded.
     fn watches(&self, method: Method) -> bool {
-        self.is_enforcing() || (self.audit.is_some() && (method.is_audited() || method.may_be_audited()))
+        self.is_enforcing() || (self.audit.is_some() && method.audit != Audit::Never)
     }
 
     fn needs_credentials(&self, method: Method) -> bool {
@@ -289,7 +292,9 @@ impl Caller {
         let (Some(authorizer), Some(permission)) = (&self.guard.authorizer, requirement.permission()) else {
             return Decision::Allow;
         };
-        let target = CallTarget { service: self.method.service, method, namespace, permission };
+        let is_own = method == self.method.name && requirement == self.method.requirement;
+        let narrow_role = self.method.narrow_role.filter(|_| is_own);
+        let target = CallTarget { service: self.method.service, method, namespace, permission, narrow_role };
         authorizer.authorize(self.claims.as_deref(), target).await
     }
 
@@ -307,7 +312,11 @@ impl Caller {
     /// `RESOURCE_EXHAUSTED` if the tenant makes too many audited calls, or `UNAVAILABLE` if the record cannot be
     /// written. The call must then not proceed.
     pub async fn begin(&self, namespace: &str, ids: TargetIds) -> Result<(), Rejection> {
-        let is_audited = self.method.is_audited() || (self.method.may_be_audited() && !ids.is_empty());
+        let is_audited = match self.method.audit {
+            Audit::Never => false,
+            Audit::IfTargeted => !ids.is_empty(),
+            Audit::Always => true,
+        };
         let Some(audit) = self.guard.audit.as_ref().filter(|_| is_audited) else { return Ok(()) };
         let tenant = self.tenant().map(|own| if namespace.is_empty() { own } else { xxh3_64(namespace.as_bytes()) });
         let call = audit.begin(self.event(Outcome::Started, namespace, &ids, ""), tenant).await?;

@@ -1,8 +1,8 @@
-//! The access requirement that each method of the API declares.
+//! What authorization and the audit log know about a call. `frontend/rpcs/table.rs` declares every [`Method`].
 
 use std::fmt;
 
-use super::{Access, Permission, Scope};
+use super::{Access, Permission, Roles, Scope};
 
 /// The requirement that the callers of a method must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +32,21 @@ pub struct Method {
     pub name: &'static str,
     /// The requirement for its callers.
     pub requirement: Requirement,
+    /// A role that may call it without meeting the requirement, such as [`Roles::TASKS`].
+    pub narrow_role: Option<Roles>,
+    /// Which of its allowed calls are recorded. Denied calls always are.
+    pub audit: Audit,
+}
+
+/// Which allowed calls of a method the audit log records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Audit {
+    /// None of them.
+    Never,
+    /// Those whose request has ids to record, such as a start that would terminate a running workflow.
+    IfTargeted,
+    /// All of them, because they are administrative or destructive.
+    Always,
 }
 
 impl Requirement {
@@ -74,31 +89,6 @@ impl fmt::Display for Requirement {
 }
 
 impl Method {
-    /// Returns whether allowed calls are recorded in the audit log, because they are administrative or destructive.
-    pub fn is_audited(&self) -> bool {
-        let destroys = || {
-            let is_named = ["Terminate", "Delete", "Reset"].iter().any(|verb| self.name.starts_with(verb));
-            (is_named && self.name != "ResetStickyTaskQueue") || self.name.ends_with("BatchOperation")
-        };
-        self.requirement.permission().is_some_and(|permission| match permission.access {
-            Access::Read => false,
-            Access::Write => destroys(),
-            Access::Admin => true,
-        })
-    }
-
-    /// Returns whether a call is recorded only for some requests: a start that would terminate a run to make room for
-    /// its own, or a change of a concurrency limit.
-    pub fn may_be_audited(&self) -> bool {
-        matches!(
-            self.name,
-            "StartWorkflowExecution"
-                | "SignalWithStartWorkflowExecution"
-                | "ExecuteMultiOperation"
-                | "UpdateTaskQueueConfig"
-        )
-    }
-
     /// Returns the path of the method's gRPC requests.
     pub fn path(&self) -> String {
         format!("/{}/{}", self.service, self.name)

@@ -21,5 +21,5 @@ pub use claims::{Claims, Roles};
 pub use default_authorizer::DefaultAuthorizer;
 pub use guard::{Caller, Guard, Origin, Refusal, RemoteAddress, StaleKeyAllowed, TargetIds};
 pub use mapper::{AuthError, ClaimMapper, ClaimMapperWrapper, Credentials};
-pub use method::{Method, Requirement};
+pub use method::{Audit, Method, Requirement};
 pub use options::AuthOptions;

@@ -5,6 +5,7 @@
 //! text. An image is a link, because loading it would tell its host who reads the page. Only web and mail addresses
 //! become links.
 
+use bristlecone_base::memory;
 use bristlecone_machine::reply::invalid_argument;
 use http::StatusCode;
 use pulldown_cmark::{Event, HeadingLevel, LinkType, Options, Parser, Tag};
@@ -22,6 +23,8 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 const TREE_BYTES_MAX: usize = 256 << 10;
 /// The most that a node adds to the response, besides its text or address.
 const NODE_BYTES: usize = 48;
+/// The memory of a response's stream and headers.
+const RESPONSE_EXTRA_BYTES: usize = 8 << 10;
 const DEPTH_MAX: usize = 32;
 
 #[derive(Deserialize)]
@@ -51,13 +54,15 @@ struct Element {
 /// Serves `POST`. The body is `{"text": …}`, and the response is an [`Element`].
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`: the body is malformed, or the text is too long or too deeply nested.
+/// `INVALID_ARGUMENT`: the body is malformed, or the text is too long or too deeply nested. `RESOURCE_EXHAUSTED`:
+/// the caller has too many unread responses.
 pub(super) async fn respond(transfer: &mut Transfer) -> Result<Response> {
     let body = transfer.read_json(BODY_BYTES_MAX, Sender::Guest).await?;
     let Request { text } =
         serde_json::from_slice(&body).map_err(|_| invalid_argument(r#"the body must be {"text": "Markdown"}"#))?;
     let json = parse(&text).and_then(|tree| serde_json::to_vec(&tree).ok());
     let json = json.ok_or_else(|| invalid_argument("the text is too complex to format"))?;
+    memory::charge_response(json.len() + RESPONSE_EXTRA_BYTES)?;
     Ok(response::of(StatusCode::OK, "application/json", json.into()))
 }
 

@@ -21,7 +21,4 @@ mod sso;
 pub use options::ConsoleOptions;
 pub use service::ConsolePort;
 
-/// The name under which the audit log records sign-ins.
-const SERVICE: &str = "console";
-
 type Response = http::Response<bytes::Bytes>;

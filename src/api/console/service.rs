@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
 
+use bristlecone_base::memory;
 use bristlecone_base::tls::{Listener, Port};
 use bristlecone_machine::reply::{code, plain};
 use bristlecone_storage::runtime::Tasks;
@@ -21,6 +22,7 @@ use super::sso::Sso;
 use super::{ConsoleOptions, Response, markdown};
 use crate::auth::{AuthError, BuiltinClaimMapper, StaleKeyAllowed};
 use crate::connection::{self, Handler, Options, Pools};
+use crate::frontend::rpcs::routes::{self, Entrance, Route};
 use crate::frontend::{CONSOLE_CLIENT, Result};
 use crate::grpc::ApiService;
 use crate::grpc::unjoined::Unjoined;
@@ -129,14 +131,20 @@ impl Console {
         if let Some(name) = path.strip_prefix("rpc/") {
             return self.rpc(name, head, transfer).await;
         }
+        let is_declared = |route: &Route| matches!(route.entrance, Entrance::Console(_, declared) if declared.strip_prefix("/console/") == Some(path));
+        if !routes::all().any(is_declared) {
+            return Ok(not_found());
+        }
         Ok(match (path, head.method.as_str()) {
             ("session", "GET") => self.sessions.describe(head).await,
             ("session", "POST") => self.sessions.sign_in(head, transfer).await?,
             ("session", "DELETE") => self.sessions.sign_out(head),
             ("session", _) => method_not_allowed("GET, POST, DELETE"),
             ("markdown", "POST") => {
-                self.sessions.require(head).await?;
-                markdown::respond(transfer).await?
+                let memory = self.sessions.admit_user(&routes::MARKDOWN, head).await?;
+                let response = memory::within(Some(memory.clone()), markdown::respond(transfer)).await?;
+                transfer.hold(memory.take_response());
+                response
             }
             ("markdown", _) => method_not_allowed("POST"),
             ("sso", "GET") => self.sso.start(&self.sessions, head).await,
@@ -155,7 +163,7 @@ impl Console {
             head.extensions.insert(StaleKeyAllowed);
         }
         head.headers.insert("client-name", HeaderValue::from_static(CONSOLE_CLIENT));
-        let response = self.api.handle_named(name, &self.grpc, head, transfer).await;
+        let response = self.api.handle_named(name, head, transfer).await;
         self.explain_denial(head, response).await
     }
 

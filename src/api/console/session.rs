@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::memory::CallMemory;
 use bristlecone_base::tls::unix_now;
 use bristlecone_machine::reply::{code, invalid_argument, plain};
 use cookie::SameSite;
@@ -12,18 +13,16 @@ use http::{HeaderValue, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
+use super::Response;
 use super::cookies::{CONTENT_BYTES_MAX, Cookies, Jar};
 use super::sign_in_limit::SignInLimit;
 use super::site::Site;
-use super::{Response, SERVICE};
-use crate::auth::{
-    AuthError, BuiltinClaimMapper, Claims, ConsoleSettings, Credentials, Method, Origin, Refusal, Requirement,
-};
+use crate::auth::{AuthError, BuiltinClaimMapper, Claims, ConsoleSettings, Credentials, Origin, Refusal};
 use crate::connection::Sender;
+use crate::frontend::rpcs::routes::{Route, SIGN_IN};
 use crate::frontend::{Frontend, Result};
 use crate::http::{Transfer, response};
 
-const SIGN_IN: Method = Method { service: SERVICE, name: "SignIn", requirement: Requirement::Authenticated };
 const BODY_BYTES_MAX: usize = 2 * CONTENT_BYTES_MAX;
 const BEARER: &str = "Bearer ";
 /// `google.rpc.Code.UNAUTHENTICATED`. The API itself never uses it, because Temporal does not.
@@ -81,13 +80,14 @@ impl Sessions {
         self.frontend.guard().claims(status_origin(head).credentials).await
     }
 
-    /// Checks that a request comes from a user, whatever their roles.
+    /// Checks that a request comes from a user, and admits it under the row of `route`.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`: authorization is on, and the request has no valid credential.
-    pub async fn require(&self, head: &mut Parts) -> Result<()> {
+    /// - `UNAUTHENTICATED`: authorization is on, and the request has no valid credential.
+    /// - Any error of [`Frontend::admit_route`].
+    pub async fn admit_user(&self, route: &Route, head: &mut Parts) -> Result<CallMemory> {
         if !self.frontend.guard().is_enforcing() || matches!(self.admit(head).await, Ok(Some(_))) {
-            return Ok(());
+            return self.frontend.admit_route(route, status_origin(head)).await;
         }
         Err(plain(UNAUTHENTICATED, "you are not signed in, or your session has expired"))
     }
@@ -183,7 +183,7 @@ impl Sessions {
         let claims = self.identify(head).await;
         // Otherwise keys could be tried here without leaving a record. A session's credential is not a guess.
         if has_own_token && let Err(AuthError::Invalid(reason)) = &claims {
-            self.frontend.guard().reject(SIGN_IN, status_origin(head).remote, reason);
+            self.frontend.guard().reject(SIGN_IN.method, status_origin(head).remote, reason);
         }
         claims
     }
@@ -203,12 +203,12 @@ impl Sessions {
         let guard = self.frontend.guard();
         let credential = match credential.and_then(storable) {
             Ok(credential) => credential,
-            Err(AuthError::Invalid(reason)) => return Err(guard.reject(SIGN_IN, origin.remote, &reason)),
+            Err(AuthError::Invalid(reason)) => return Err(guard.reject(SIGN_IN.method, origin.remote, &reason)),
             Err(AuthError::Unavailable(reason)) => return Err(Refusal::Unavailable(reason)),
         };
         let header = format!("{BEARER}{credential}");
         let credentials = Credentials { authorization: Some(&header), ..origin.credentials };
-        let caller = guard.authenticate(SIGN_IN, Origin { credentials, ..origin }).await?;
+        let caller = guard.authenticate(SIGN_IN.method, Origin { credentials, ..origin }).await?;
         if let Some(caller) = &caller {
             caller.record_sign_in();
         }

@@ -4,7 +4,8 @@
 //! A transport creates one [`Endpoint`] per RPC and takes each call through these steps:
 //!
 //! 1. [`Endpoint::admit`] sees only the call's metadata, before the request is read. It rejects callers that are not
-//!    authenticated, RPCs without a handler, unsupported client versions and expired deadlines, in that order.
+//!    authenticated or lack a cluster-wide role, RPCs without a handler, unsupported client versions and expired
+//!    deadlines, in that order.
 //! 2. [`Admission::run`] wraps the rest of the call in its tracing span, metrics, deadline, panic guard and memory
 //!    scope. The transport reads the request inside it.
 //! 3. [`AdmittedCall::handle`] takes the typed request. It authorizes the call, screens its fields, applies the node's
@@ -43,22 +44,24 @@ use super::encoded::{self, EncodedResponse};
 use super::freshness::Freshness;
 use super::observe::{Attribution, Meter, Outcome};
 use super::rates::Quota;
+use super::rpcs::routes::Route;
 use super::rpcs::{
-    Action, EncodedHandler, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, Targeted,
-    UnhandledRequest,
+    Action, EncodedHandler, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, ResponseCost, Rpc, RpcRequest,
+    Targeted, UnhandledRequest, created_id,
 };
 use super::screen::{Findings, Screened};
 use super::traced::CallTrace;
 use super::{Call, CallMetadata, Frontend, Result, actions, errors, gateway, hold, version};
 use crate::auth::{Caller, Credentials, Origin, Refusal, Requirement};
 
-/// The memory tenant of all anonymous calls of open RPCs. No namespace has this id.
-pub(crate) const GUESTS: &str = "guests";
+/// Maximum size in bytes of an anonymous request to an open method, while authorization is on.
+pub(crate) const GUEST_REQUEST_BYTES_MAX: usize = 1 << 10;
 
 /// The policy of RPCs without a handler, whose requests are read only to be authorized.
 const UNHANDLED: Policy = Policy {
     quota: Quota::Execution(4),
     priority: Priority::Normal,
+    response: ResponseCost::Actual,
     metadata: MetadataAccess::Cached,
     long_poll: LongPoll::Never,
 };
@@ -76,7 +79,8 @@ pub struct Admission<'a> {
     call: Call,
     trace: CallTrace,
     verdict: Result<AdmittedCall>,
-    record: CallRecord,
+    /// `None` for an admin call. The live charts show the load of applications, and not the console's own calls.
+    record: Option<CallRecord>,
 }
 
 /// A call that passed the checks on its metadata and is ready for its request.
@@ -110,18 +114,27 @@ impl Endpoint {
         Self { rpc, meter: Meter::new(operation(rpc)) }
     }
 
+    /// Returns its RPC.
+    pub fn rpc(&self) -> &'static Rpc {
+        self.rpc
+    }
+
     /// Starts a call and makes the checks that do not need its request.
     pub async fn admit(&self, frontend: &Frontend, metadata: &CallMetadata<'_>, origin: Origin<'_>) -> Admission<'_> {
         let mut call = Call::new(metadata, Instant::now());
-        let record = frontend.backends().statistics.begin_call(call.started, self.rpc.may_wait());
-        let mut caller = frontend.guard().authenticate(self.rpc.method(), origin).await;
+        let statistics = &frontend.backends().statistics;
+        let record = (!self.rpc.is_admin()).then(|| statistics.begin_call(call.started, self.rpc.may_wait()));
+        if self.rpc.is_admin() {
+            call.attribution = call.attribution.of_admin_service();
+        }
+        let mut caller = frontend.guard().admit(self.rpc.method(), origin).await;
         if let Err(refusal @ Refusal::Unavailable(_)) = &caller
             && self.rpc.may_wait()
         {
             // A key that was valid when this node last had a quorum is enough to be told to poll again.
             call.unconfirmed_key = Some(Box::new(refusal.clone().into()));
             let credentials = Credentials { allows_stale_key: true, ..origin.credentials };
-            caller = Box::pin(frontend.guard().authenticate(self.rpc.method(), Origin { credentials, ..origin })).await;
+            caller = Box::pin(frontend.guard().admit(self.rpc.method(), Origin { credentials, ..origin })).await;
         }
         // Anonymous callers must not be able to write to the trace collector, or to use up the limit on spans.
         let trace = match &caller {
@@ -152,7 +165,7 @@ impl Endpoint {
             Action::Reject(rejection) => return Err(rejection(rpc.name)),
         };
         version::check(metadata)?;
-        if let Some(reason) = frontend.health().fence() {
+        if let Some(reason) = frontend.health().fence().filter(|_| !rpc.is_for_operators()) {
             return Err(errors::fenced(reason));
         }
         // The caller has already given up and may retry, so starting the work now could duplicate it.
@@ -160,13 +173,14 @@ impl Endpoint {
             return Err(errors::deadline_exceeded());
         }
         let meta = frontend.meta();
+        let claims = caller.as_ref().and_then(|caller| caller.claims().cloned());
         Ok(AdmittedCall {
             rpc,
             caller,
             policy,
             encoded_handler,
-            frontend: frontend.for_call(rpc.name, policy.quota),
-            call: call.clone(),
+            frontend: frontend.for_call(rpc.name, policy.quota, policy.response),
+            call: Call { claims, ..call.clone() },
             memory: CallMemory::new(frontend.memory(), policy.priority),
             trace,
             findings: Findings::new(meta.cluster.feature_level),
@@ -191,7 +205,9 @@ impl Admission<'_> {
         let span = tracing::debug_span!("rpc", method = endpoint.rpc.name);
         let outcome = endpoint.meter.observe(&call, work).instrument(span).await;
         trace.finish(&call, || outcome.failure().map(|(code, _)| code));
-        record.finish(outcome.failure().map(|(code, _)| code));
+        if let Some(record) = record {
+            record.finish(outcome.failure().map(|(code, _)| code));
+        }
         if let Some(caller) = caller {
             caller.finish(|| outcome.failure().map(|(code, _)| code));
         }
@@ -210,9 +226,10 @@ impl AdmittedCall {
         self.caller.as_deref()
     }
 
-    /// Returns whether this is an anonymous call of an open RPC, whose request must be small.
-    pub fn is_guest(&self) -> bool {
-        self.caller.as_deref().is_some_and(Caller::is_guest)
+    /// Returns the maximum size of the request in bytes, or `None` if that of Temporal's API applies.
+    pub(crate) fn request_bytes_max(&self) -> Option<usize> {
+        let is_guest = self.caller.as_deref().is_some_and(Caller::is_guest);
+        if is_guest { Some(GUEST_REQUEST_BYTES_MAX) } else { self.rpc.request_bytes_max() }
     }
 
     /// Notes a parameter of an HTTP request that sets no field.
@@ -301,18 +318,14 @@ impl AdmittedCall {
         let action = call.attribution.is_set().then(|| actions::of(rpc.name, request)).flatten();
         let action = action.map(|action_type| (call.attribution.clone(), action_type));
         let name = request.target_namespace();
-        if caller.as_deref().is_some_and(Caller::is_guest) {
-            // Anonymous callers must not use up the node's rate limit or its memory.
-            memory::assign(GUESTS, Some(Priority::Waiter))?;
-        } else if name.is_none() {
-            if let Some(tenant) = caller.as_deref().and_then(Caller::tenant) {
-                memory::assign(&tenant.to_string(), Some(Priority::Waiter))?;
-            }
-            frontend.admit_to_node()?;
+        if name.is_none() {
+            frontend.admit_to_node(caller.as_deref())?;
         }
         if !findings.is_empty() && steps != Steps::Handler {
-            let screened =
-                Screened { operation: rpc.name, namespace: name.unwrap_or_default(), client: &call.client_name };
+            // A newer CLI must not change something while one of its fields is ignored.
+            let is_strict = rpc.is_admin() && !rpc.requirement.is_read();
+            let (namespace, client) = (name.unwrap_or_default(), &call.client_name);
+            let screened = Screened { operation: rpc.name, namespace, client, is_strict };
             Box::pin(frontend.screen(findings, message, screened)).await?;
         }
         let is_cli = call.is_cli();
@@ -397,6 +410,9 @@ impl CheckedCall {
 
     fn note_response(self, response: &dyn Any) {
         self.trace.note_response(&self.frontend, response);
+        if let Some((caller, id)) = self.caller.as_ref().zip(created_id(response)) {
+            caller.note("id", id);
+        }
         if let Some((attribution, action_type)) = self.action.filter(|_| actions::is_confirmed_by(response)) {
             attribution.count_action(action_type);
         }
@@ -405,7 +421,27 @@ impl CheckedCall {
 
 impl Screen for AdmittedCall {
     fn keeps(&mut self, field: &Seen<'_>) -> bool {
-        self.findings.keeps(field)
+        // The decisions about known fields concern applications. An admin call may carry any stored history.
+        (field.is_known() && self.rpc.is_admin()) || self.findings.keeps(field)
+    }
+
+    fn cuts_causes(&self) -> bool {
+        !self.rpc.is_admin()
+    }
+}
+
+impl Frontend {
+    /// Authorizes a call of a route that belongs to no namespace, and admits it under the limits of its row. The
+    /// response must be charged to the returned memory.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`, `RESOURCE_EXHAUSTED`, or `UNAVAILABLE` if the credentials cannot be checked.
+    pub(crate) async fn admit_route(&self, route: &Route, origin: Origin<'_>) -> Result<CallMemory> {
+        let caller = self.guard().admit(route.method, origin).await?;
+        let frontend = self.for_call(route.method.name, route.quota, route.response);
+        let memory = CallMemory::new(self.memory(), route.priority);
+        memory::within(Some(memory.clone()), async { frontend.admit_to_node(caller.as_deref()) }).await?;
+        Ok(memory)
     }
 }
 

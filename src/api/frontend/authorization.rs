@@ -29,6 +29,13 @@ pub struct Target<'a> {
     pub audit_ids: TargetIds,
 }
 
+impl Target<'_> {
+    /// Adds ids for the audit log, before those that it has.
+    pub(super) fn with_ids(self, ids: impl IntoIterator<Item = (&'static str, String)>) -> Self {
+        Self { audit_ids: ids.into_iter().chain(self.audit_ids).collect(), ..self }
+    }
+}
+
 /// The only namespace that an authorized call may be admitted to.
 #[derive(Debug)]
 pub(super) enum Confinement {
@@ -55,10 +62,11 @@ impl Confinement {
 /// - `UNAVAILABLE` or `RESOURCE_EXHAUSTED`: the node could not confirm which namespace has the id, or could not
 ///   write the audit record.
 pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Target<'_>) -> Result<()> {
-    let Target { name, id, commands, limited_queue, audit_ids } = target;
+    let Target { name, id, commands, limited_queue, mut audit_ids } = target;
     let given = name.unwrap_or_default();
     caller.confirm().await?;
-    if !given.is_empty() || id.is_none() {
+    // A cluster-wide call was authorized before its request was read.
+    if caller.method().requirement.needs_namespace() && (!given.is_empty() || id.is_none()) {
         caller.authorize(given).await?;
     }
     let own = match &id {
@@ -74,7 +82,9 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
     if let Some(queue) = limited_queue {
         authorize_limit(frontend, caller, &own, queue).await?;
     }
-    caller.begin(&own, audit_ids).await?;
+    // A cluster-wide call is recorded under the namespace that it names.
+    let named = audit_ids.iter().position(|(field, _)| *field == "namespace").map(|index| audit_ids.remove(index).1);
+    caller.begin(named.as_deref().unwrap_or(&own), audit_ids).await?;
     if name.is_some() && frontend.guard().is_enforcing() {
         frontend.confine(match (caller.claims().and_then(|claims| claims.namespace_ids.get(&own)), id) {
             (Some(granted), _) => Confinement::Granted(granted.clone()),

@@ -19,11 +19,14 @@ use bristlecone_migrate::temporal::Dialer;
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
 
 use super::Frontend;
+use super::admin_service::Admin;
 use crate::auth::Guard;
 
 /// The arguments of [`Frontend::new`]. Handlers reach each one through an accessor on [`Frontend`].
 #[derive(Debug, Clone)]
 pub struct Backends {
+    /// The components that only the admin service calls.
+    pub admin: Admin,
     /// Sends requests to entities.
     pub router: Router,
     /// Reads workflow histories.
@@ -77,6 +80,11 @@ impl Frontend {
         let router = self.router().for_batch_job(job_run_id);
         let workflows = self.workflows().with_router(router.clone());
         Self::new(Backends { router, workflows, ..self.backends().clone() })
+    }
+
+    /// Returns the components of the admin service.
+    pub(super) fn admin(&self) -> &Admin {
+        &self.backends().admin
     }
 
     /// Returns the router for requests to entities.

@@ -1,5 +1,6 @@
 //! The context of a call: which client made it, and how long that client waits.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::entity::Rejection;
@@ -9,6 +10,7 @@ use tokio::time::Instant;
 use super::long_poll::Progress;
 use super::observe::Attribution;
 use super::{Result, errors, version};
+use crate::auth::Claims;
 
 /// The client name of the web console's calls.
 pub(crate) const CONSOLE_CLIENT: &str = "bristlecone-console";
@@ -24,6 +26,8 @@ const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const POLL_MARGIN: Duration = Duration::from_secs(1);
 /// A long poll for events ends this long before the caller's deadline, for the same reason.
 const WAIT_MARGIN: Duration = Duration::from_secs(1);
+/// An admin call stops waiting this long before the caller's deadline, for the same reason.
+const ADMIN_MARGIN: Duration = Duration::from_millis(500);
 
 /// The details of a call that precede its request. A string is empty if the client did not send it.
 #[derive(Debug, Clone, Copy, Default)]
@@ -61,6 +65,8 @@ pub struct Call {
     pub follows_runs: bool,
     /// Whether the caller can run eager activities, which are returned in the response to a completed workflow task.
     pub supports_eager_activities: bool,
+    /// The caller's identity and roles. `None` if it is anonymous, or authorization is off.
+    pub(super) claims: Option<Arc<Claims>>,
     /// The labels of the call's metrics.
     pub(crate) attribution: Attribution,
     /// Set if this node cannot confirm that the caller's API key is not revoked. The call then gets this error, or the
@@ -84,6 +90,7 @@ impl Call {
                 metadata.client_name,
                 metadata.client_version,
             ),
+            claims: None,
             attribution: Attribution::of_client(),
             unconfirmed_key: None,
             progress: Progress::default(),
@@ -106,6 +113,7 @@ impl Call {
             client_version: String::new(),
             follows_runs: true,
             supports_eager_activities: true,
+            claims: None,
             attribution: Attribution::default(),
             unconfirmed_key: None,
             progress: Progress::default(),
@@ -118,6 +126,12 @@ impl Call {
             Some(deadline) => deadline.min(self.started + TIMEOUT_MAX),
             None => self.started + TIMEOUT_DEFAULT,
         }
+    }
+
+    /// Returns when an admin call must stop waiting, shortly before its deadline. An operator's wait has no maximum.
+    pub(super) fn admin_deadline(&self) -> Instant {
+        let deadline = self.deadline.unwrap_or(self.started + TIMEOUT_DEFAULT);
+        deadline.checked_sub(ADMIN_MARGIN).map_or(self.started, |deadline| deadline.max(self.started))
     }
 
     /// Returns when the call is canceled, whatever its handler is doing.

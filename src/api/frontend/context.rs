@@ -20,12 +20,18 @@ use super::deployments::ChangeGates;
 use super::freshness::PacedBarriers;
 use super::gateway::Connections;
 use super::rates::{Quota, Rates, Tokens};
+use super::rpcs::ResponseCost;
 use super::screen::FieldLog;
 use super::starts::{Start, Starts};
 use super::updates::StartedRuns;
 use super::waits::{WaitLimiter, WaitPermit};
 use super::{Backends, Call, Result, errors};
+use crate::auth::Caller;
 
+/// The memory tenant of all anonymous calls of open RPCs. No namespace has this id.
+pub(crate) const GUESTS: &str = "guests";
+/// The memory tenant of the cluster admins' calls that have [`Quota::Operator`].
+const OPERATORS: &str = "operators";
 /// If tasks wait this long for a thread, admitting more starts would only make commits and Raft heartbeats time out.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(50);
 /// How long a query or update may keep waiting for its worker after the node begins to shut down.
@@ -44,6 +50,7 @@ pub struct Frontend {
 struct CallQuota {
     rpc: &'static str,
     quota: Quota,
+    response: ResponseCost,
     state: Arc<CallState>,
 }
 
@@ -91,8 +98,8 @@ impl Frontend {
     }
 
     /// Returns a handle for a new client call, which has not been counted against any limit yet.
-    pub(super) fn for_call(&self, rpc: &'static str, quota: Quota) -> Self {
-        Self { inner: Arc::clone(&self.inner), call: Some(CallQuota { rpc, quota, state: Arc::default() }) }
+    pub(super) fn for_call(&self, rpc: &'static str, quota: Quota, response: ResponseCost) -> Self {
+        Self { inner: Arc::clone(&self.inner), call: Some(CallQuota { rpc, quota, response, state: Arc::default() }) }
     }
 
     /// Reclassifies the call as a client's long poll, regardless of its RPC's quota.
@@ -115,9 +122,22 @@ impl Frontend {
     /// Admits a client's call that belongs to no namespace.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED` if the node's rate limit is reached.
-    pub(super) fn admit_to_node(&self) -> Result<()> {
-        self.take_tokens(None)
+    /// `RESOURCE_EXHAUSTED` if the caller's memory share or the node's rate limit is reached.
+    pub(super) fn admit_to_node(&self, caller: Option<&Caller>) -> Result<()> {
+        let Some(call) = &self.call else { return Ok(()) };
+        // Anonymous callers must not use up the node's rate limit or its memory.
+        if caller.is_some_and(Caller::is_guest) {
+            return Ok(memory::assign(GUESTS, Some(Priority::Waiter))?);
+        }
+        let tenant = caller.and_then(Caller::tenant);
+        let is_operator = tenant.is_none() && call.quota == Quota::Operator;
+        if let Some(tenant) = tenant {
+            memory::assign(&tenant.to_string(), Some(Priority::Waiter))?;
+        } else if is_operator {
+            memory::assign(OPERATORS, None)?;
+        }
+        call.reserve_response()?;
+        if is_operator { Ok(()) } else { self.take_tokens(None) }
     }
 
     /// Admits a client's call to its namespace and to the node. Does nothing if the call is already admitted.
@@ -136,6 +156,7 @@ impl Frontend {
             return Err(errors::wrong_namespace());
         }
         memory::assign(&namespace.record.id, (call.quota == Quota::LONG_POLL).then_some(Priority::Waiter))?;
+        call.reserve_response()?;
         self.take_tokens(Some(&namespace.record.name))
     }
 
@@ -281,6 +302,15 @@ impl Frontend {
     pub(crate) async fn drained(&self) {
         // Cannot fail: the sender lives in `self`.
         let _ = self.inner.draining.subscribe().wait_for(|draining| *draining).await;
+    }
+}
+
+impl CallQuota {
+    fn reserve_response(&self) -> Result<()> {
+        match self.response {
+            ResponseCost::Actual => Ok(()),
+            ResponseCost::Reserved(bytes) => Ok(memory::charge_response(bytes)?),
+        }
     }
 }
 

@@ -34,10 +34,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 pub(super) use self::connections::Connections;
 use self::exchange::Answer;
-use self::layout::{Kind, Layout};
+use self::layout::Layout;
 use super::admission::AdmittedCall;
 use super::long_poll::{self, Prepared};
-use super::rpcs::Rpc;
+use super::rpcs::{Rpc, WhileMoving};
 use super::{Call, Frontend, Result, errors};
 use crate::auth::Caller;
 
@@ -60,7 +60,7 @@ struct Passage {
     frontend: Frontend,
     rpc: &'static Rpc,
     layout: &'static Layout,
-    kind: Kind,
+    kind: WhileMoving,
     call: Call,
     memory: CallMemory,
     namespace_id: String,
@@ -248,16 +248,16 @@ impl Passage {
     }
 }
 
-fn route(namespace: &record::Namespace, kind: Kind, may_wait: bool, call: &Call) -> Route {
+fn route(namespace: &record::Namespace, kind: WhileMoving, may_wait: bool, call: &Call) -> Route {
     let (phase, name) = (namespace.migration_phase(), &namespace.name);
     let is_paused = match kind {
         // It could see a write whose mark the seal has refused.
-        Kind::Read => phase == Phase::Sealed,
-        Kind::ActivityPoll => phase.pauses_activities(),
-        Kind::Poll => phase.pauses_polls(),
-        Kind::Write | Kind::Unmovable => phase.pauses_clients(),
-        Kind::Report => phase.pauses_writes(),
-        Kind::Page | Kind::Transient => false,
+        WhileMoving::Read => phase == Phase::Sealed,
+        WhileMoving::ActivityPoll => phase.pauses_activities(),
+        WhileMoving::Poll => phase.pauses_polls(),
+        WhileMoving::Write | WhileMoving::Unmovable => phase.pauses_clients(),
+        WhileMoving::Report => phase.pauses_writes(),
+        WhileMoving::Local | WhileMoving::Page | WhileMoving::Transient => false,
     };
     match &namespace.migration {
         _ if is_paused => Route::Queue,
@@ -270,12 +270,12 @@ fn route(namespace: &record::Namespace, kind: Kind, may_wait: bool, call: &Call)
             if call.is_cli() { code::FAILED_PRECONDITION } else { code::UNAVAILABLE },
             format!("namespace {name} may have moved since this cluster's backup; see `bristlecone migrate status`"),
         )),
-        _ if kind == Kind::Unmovable && phase.is_importing() => Route::Refuse(failed_precondition(format!(
+        _ if kind == WhileMoving::Unmovable && phase.is_importing() => Route::Refuse(failed_precondition(format!(
             "namespace {name} is moving here from Temporal, and batch operations, standalone activities and standalone \
              Nexus operations cannot move with it; start this one after the cutover"
         ))),
-        _ if namespace.is_forwarded() || (kind == Kind::Page && phase == Phase::Watching) => Route::Temporal,
-        Some(migration) if phase.is_remote() && (kind != Kind::Read || may_wait) => {
+        _ if namespace.is_forwarded() || (kind == WhileMoving::Page && phase == Phase::Watching) => Route::Temporal,
+        Some(migration) if phase.is_remote() && (kind != WhileMoving::Read || may_wait) => {
             let (address, remote) = (migration.address(), &migration.remote_namespace);
             Route::Refuse(failed_precondition(format!(
                 "namespace {name} has moved to Temporal at {address}, where its name is {remote}; connect there"

@@ -1,4 +1,4 @@
-//! Admits, validates and handles calls of Temporal's API, independently of the transport.
+//! Admits, validates and handles calls of Temporal's API and the admin service, independently of the transport.
 //!
 //! # Contract
 //! - `rpcs/table.rs` declares every RPC, and `admission.rs` is the path that every call takes to its handler. Each
@@ -59,6 +59,7 @@ pub(crate) use call::CONSOLE_CLIENT;
 pub use call::{Call, CallMetadata};
 pub use check::annotate_types;
 pub use context::Frontend;
+pub(crate) use context::GUESTS;
 pub use namespaces::{check_name as check_namespace_name, check_retention, entity_id};
 pub use rpcs::{RpcStatus, rpc_table};
 pub use search_attributes::{check_name as check_search_attribute_name, max_of_type};

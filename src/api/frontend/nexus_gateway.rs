@@ -31,14 +31,11 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use super::authorization::{Target, authorize};
 use super::freshness::{self, Freshness};
 use super::namespaces::check_name;
-use super::rates::Quota;
-use super::rpcs::WhileHeld;
+use super::rpcs::routes::{self, Route};
 use super::waits::WaitPermit;
 use super::{Call, Frontend, Result, check, errors, hold};
-use crate::auth::{Caller, Method, Origin, Refusal, Requirement};
+use crate::auth::{Caller, Origin, Refusal};
 
-/// The service name under which authorizers, the audit log and traces see these requests. It is Temporal's.
-pub(crate) const SERVICE: &str = "temporal.api.nexusservice.v1.NexusService";
 /// Stands in for the timeout of a caller that states none. The task's own time limit ends the wait earlier.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(120);
 
@@ -76,6 +73,17 @@ pub(crate) struct Admitted {
     _permit: Option<WaitPermit>,
 }
 
+impl NexusRoute {
+    /// Returns its row of the table.
+    pub fn row(&self) -> &'static Route {
+        match self {
+            Self::Queue { .. } => &routes::NEXUS_BY_QUEUE,
+            Self::Endpoint(_) => &routes::NEXUS_BY_ENDPOINT,
+            Self::Completion { .. } => &routes::NEXUS_COMPLETION,
+        }
+    }
+}
+
 impl NexusCall {
     /// Checks the credentials of a request.
     ///
@@ -87,14 +95,9 @@ impl NexusCall {
         origin: Origin<'_>,
         call: Call,
     ) -> NexusResult<Self> {
-        let name = match route {
-            NexusRoute::Queue { .. } => "DispatchByNamespaceAndTaskQueue",
-            NexusRoute::Endpoint(_) => "DispatchByEndpoint",
-            NexusRoute::Completion { .. } => "CompleteNexusOperation",
-        };
+        let Route { method, quota, response, .. } = *route.row();
         let has_credentials = origin.credentials.authorization.is_some();
-        let method = Method { service: SERVICE, name, requirement: Requirement::NamespaceWrite };
-        let caller = frontend.guard().authenticate(method, origin).await.map_err(|refusal| match refusal {
+        let caller = frontend.guard().admit(method, origin).await.map_err(|refusal| match refusal {
             Refusal::Unauthenticated(_) if has_credentials => {
                 HandlerError::new(ErrorType::Unauthenticated, "unauthorized")
             }
@@ -103,7 +106,7 @@ impl NexusCall {
         if let Some(reason) = frontend.health().fence() {
             return Err(HandlerError::concealing(&errors::fenced(reason)));
         }
-        Ok(Self { frontend: frontend.for_call(name, Quota::Execution(1)), caller, call })
+        Ok(Self { frontend: frontend.for_call(method.name, quota, response), caller, call })
     }
 
     /// Returns the caller, unless authorization is off.
@@ -126,12 +129,11 @@ impl NexusCall {
     /// The target does not exist, the caller lacks the write role in its namespace, a limit is reached, the cluster is
     /// held, or Temporal owns the namespace.
     pub async fn admit(&self, route: NexusRoute, token: &str) -> NexusResult<Admitted> {
-        let (admitted, while_held) = match route {
-            NexusRoute::Queue { namespace, queue } => {
-                (self.admit_to_queue(&namespace, queue).await?, WhileHeld::Rejected)
-            }
-            NexusRoute::Endpoint(id) => (self.admit_to_endpoint(&id).await?, WhileHeld::Rejected),
-            NexusRoute::Completion { namespace } => (self.admit_completion(namespace, token).await?, WhileHeld::Waits),
+        let while_held = route.row().while_held;
+        let admitted = match route {
+            NexusRoute::Queue { namespace, queue } => self.admit_to_queue(&namespace, queue).await?,
+            NexusRoute::Endpoint(id) => self.admit_to_endpoint(&id).await?,
+            NexusRoute::Completion { namespace } => self.admit_completion(namespace, token).await?,
         };
         if self.frontend.meta().is_held() {
             let held = hold::check(&self.frontend, while_held, &self.call, false).await;

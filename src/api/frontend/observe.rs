@@ -59,12 +59,13 @@ pub(crate) struct Meter {
 /// The namespace and the operation that a call counts for. They are known only once its request has been read. Clones
 /// share them. The default is for calls that are not counted.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Attribution(Option<Arc<OnceLock<Option<Counted>>>>);
+pub(crate) struct Attribution(Option<(Service, Arc<OnceLock<Option<Counted>>>)>);
 
 /// A call that has been counted, and is pending.
 #[derive(Debug)]
 struct Counted {
     namespace: Arc<Namespace>,
+    service: Service,
     operation: Cow<'static, str>,
     series: Arc<FrontendSeries>,
 }
@@ -114,18 +115,23 @@ impl Meter {
 impl Attribution {
     /// Returns the attribution of a client's call.
     pub fn of_client() -> Self {
-        Self(prometheus::is_enabled().then(Arc::default))
+        Self(prometheus::is_enabled().then(|| (Service::Frontend, Arc::default())))
+    }
+
+    /// Counts the call apart from those of applications, whose latency and error rate it would distort.
+    pub fn of_admin_service(self) -> Self {
+        Self(self.0.map(|(_, cell)| (Service::Admin, cell)))
     }
 
     /// Counts the call for the namespace and the operation that `labels` returns, unless it has been counted already.
     pub fn set(&self, labels: impl FnOnce() -> (Arc<Namespace>, Cow<'static, str>)) {
-        let Some(cell) = &self.0 else { return };
+        let Some((service, cell)) = &self.0 else { return };
         cell.get_or_init(|| {
             let (namespace, operation) = labels();
-            let series = namespace.group::<FrontendSeries>(&Service::Frontend.labels(&operation), &[])?;
+            let series = namespace.group::<FrontendSeries>(&service.labels(&operation), &[])?;
             series.service.requests.increment(1);
             series.pending.increment(1.0);
-            Some(Counted { namespace, operation, series })
+            Some(Counted { namespace, service: *service, operation, series })
         });
     }
 
@@ -143,7 +149,7 @@ impl Attribution {
     }
 
     fn counted(&self) -> Option<&Counted> {
-        self.0.as_ref()?.get()?.as_ref()
+        self.0.as_ref()?.1.get()?.as_ref()
     }
 }
 
@@ -177,13 +183,13 @@ impl Drop for Ending<'_> {
     fn drop(&mut self) {
         let attribution = &self.call.attribution;
         attribution.set(|| (prometheus::unknown_namespace(), self.meter.operation.clone()));
-        let Some(Counted { namespace, operation, series }) = attribution.counted() else { return };
+        let Some(Counted { namespace, service, operation, series }) = attribution.counted() else { return };
         let took = self.call.started.elapsed();
         series.pending.decrement(1.0);
         series.service.latency.record(took);
         series.latency_without_user.record(took);
         if let Some(rejection) = &self.failure {
-            series.service.record_failure(namespace, &Service::Frontend.labels(operation), rejection);
+            series.service.record_failure(namespace, &service.labels(operation), rejection);
         }
     }
 }

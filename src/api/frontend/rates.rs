@@ -15,8 +15,8 @@
 //!
 //! Each priority level has a token bucket. A call takes a token from the bucket of its own level and from that of every
 //! less urgent level. When a namespace reaches its limit, its polls are therefore rejected before its task completions.
-//! The levels follow Temporal's `service/frontend/configs/quotas.go`. Health checks and reflection are never rate
-//! limited.
+//! The levels follow Temporal's `service/frontend/configs/quotas.go`. The table in `rpcs/table.rs` gives each call its
+//! [`Quota`].
 //!
 //! A call counts against both its namespace's limit and the node's limit. If either rejects it, it counts for neither.
 
@@ -51,6 +51,11 @@ pub(super) enum Quota {
     Metadata,
     /// The additional limit on describing deployments.
     DeploymentRead,
+    /// The node's limit, at the most urgent level. It does not apply to the cluster's admin, nor while authorization
+    /// is off, so that an operator can act on an overloaded node.
+    Operator,
+    /// No limit. The call is cheap, or has a limit of its own.
+    Exempt,
 }
 
 impl Quota {
@@ -61,6 +66,8 @@ impl Quota {
     fn buckets(self) -> Range<usize> {
         match self {
             Self::Execution(level) => level..LEVELS,
+            Self::Operator => 0..LEVELS,
+            Self::Exempt => 0..0,
             Self::Visibility => LEVELS..LEVELS + 1,
             Self::Metadata => LEVELS + 1..LEVELS + 2,
             Self::DeploymentRead => LEVELS + 2..BUCKETS,
@@ -111,7 +118,9 @@ impl Rates {
         nodes: impl Fn() -> usize,
     ) -> Result<Tokens> {
         let (rate, burst, node_quota) = match quota {
-            Quota::Execution(_) | Quota::DeploymentRead => (settings.namespace_rps, settings.namespace_burst, quota),
+            Quota::Execution(_) | Quota::DeploymentRead | Quota::Operator | Quota::Exempt => {
+                (settings.namespace_rps, settings.namespace_burst, quota)
+            }
             Quota::Visibility => (settings.visibility_rps, settings.visibility_burst, Quota::Execution(1)),
             Quota::Metadata => (settings.metadata_rps, settings.metadata_burst, Quota::Execution(1)),
         };

@@ -3,6 +3,8 @@
 mod disabled;
 mod table;
 mod targets;
+#[cfg(test)]
+mod tests;
 
 use std::any::Any;
 
@@ -18,15 +20,19 @@ use super::authorization::Target;
 use super::encoded::EncodedResponse;
 use super::rates::Quota;
 use super::{Call, Frontend, Result};
-use crate::auth::{Method, Requirement};
+use crate::auth::{Audit, Method, Requirement, Roles};
 
-pub use table::all;
-pub(super) use targets::UnhandledRequest;
+pub use table::{all, routes};
+pub(super) use targets::{UnhandledRequest, created_id};
 
 /// Full protobuf name of the workflow service.
 pub(crate) const WORKFLOW_SERVICE: &str = "temporal.api.workflowservice.v1.WorkflowService";
 /// Full protobuf name of the operator service.
 pub(crate) const OPERATOR_SERVICE: &str = "temporal.api.operatorservice.v1.OperatorService";
+/// Full protobuf name of our admin service.
+pub const ADMIN_SERVICE: &str = "bristlecone.admin.v1.AdminService";
+/// Maximum size in bytes of a request to any service but Temporal's two, unless its row has another limit.
+pub(crate) const SMALL_REQUEST_BYTES_MAX: usize = 32 << 10;
 
 /// How completely this server supports an RPC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +47,7 @@ pub enum RpcStatus {
     Unimplemented,
 }
 
-/// One RPC of Temporal's API.
+/// One RPC of Temporal's API or of the admin service.
 #[derive(Debug)]
 pub struct Rpc {
     /// Full protobuf name of the service.
@@ -52,19 +58,112 @@ pub struct Rpc {
     pub status: RpcStatus,
     /// The requirement for its callers.
     pub requirement: Requirement,
+    narrow_role: Option<Roles>,
+    audit: Audit,
+    request_bytes_max: Option<usize>,
+    pub(super) while_moving: WhileMoving,
     pub(super) while_held: WhileHeld,
     pub(super) action: Action,
 }
 
 impl Rpc {
+    /// Returns the row of an RPC that has no handler.
+    const fn rejected(
+        service: &'static str,
+        name: &'static str,
+        (requirement, audit): (Requirement, Audit),
+        (status, rejection): (RpcStatus, fn(&str) -> Rejection),
+    ) -> Self {
+        Self {
+            service,
+            name,
+            status,
+            requirement,
+            narrow_role: None,
+            audit,
+            request_bytes_max: None,
+            while_moving: WhileMoving::Local,
+            while_held: WhileHeld::Rejected,
+            action: Action::Reject(rejection),
+        }
+    }
+
+    /// Returns whether it belongs to the admin service.
+    pub fn is_admin(&self) -> bool {
+        self.service == ADMIN_SERVICE
+    }
+
+    /// Returns whether it is an operator's call, which a node serves even while it rejects those of applications.
+    pub(crate) fn is_for_operators(&self) -> bool {
+        matches!(&self.action, Action::Handle(policy, _) if policy.quota == Quota::Operator)
+    }
+
+    /// Returns the maximum size of a request in bytes, or `None` if that of Temporal's API applies.
+    pub(crate) fn request_bytes_max(&self) -> Option<usize> {
+        self.request_bytes_max.or(self.is_admin().then_some(SMALL_REQUEST_BYTES_MAX))
+    }
+
     /// Returns whether a call may wait for a task, an event or a worker, which makes its latency meaningless.
-    pub(super) fn may_wait(&self) -> bool {
+    pub fn may_wait(&self) -> bool {
         matches!(&self.action, Action::Handle(policy, _) if policy.long_poll != LongPoll::Never)
     }
 
     /// Returns what authorization needs to know about the RPC.
     pub fn method(&self) -> Method {
-        Method { service: self.service, name: self.name, requirement: self.requirement }
+        let Self { service, name, requirement, narrow_role, audit, .. } = *self;
+        Method { service, name, requirement, narrow_role, audit }
+    }
+}
+
+/// What a call does to a namespace that is being migrated. This decides whether it is forwarded to Temporal, the
+/// phases in which it waits, and how its response is confirmed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhileMoving {
+    /// Is always served here.
+    Local,
+    Read,
+    /// Reads a further page, with a token that only Temporal understands. This depends on the request, so no row has it.
+    Page,
+    /// A poll for a workflow task or a Nexus task.
+    Poll,
+    ActivityPoll,
+    /// A client changes a workflow, a schedule or a setting.
+    Write,
+    /// A worker reports on a task.
+    Report,
+    /// Starts something that a migration cannot move.
+    Unmovable,
+    /// Changes nothing that a migration moves.
+    Transient,
+}
+
+impl WhileMoving {
+    pub fn is_poll(self) -> bool {
+        matches!(self, Self::Poll | Self::ActivityPoll)
+    }
+
+    pub fn is_write(self) -> bool {
+        matches!(self, Self::Write | Self::Report | Self::Unmovable)
+    }
+}
+
+/// How the memory of a response is charged to the caller's share. The charge lasts until the response is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ResponseCost {
+    /// By its size, once it is ready. A handler that holds large parts of it while it waits charges those itself.
+    Actual,
+    /// This many bytes are charged at admission, which limits how many calls build such a response at once. For an
+    /// RPC, the actual size replaces them.
+    Reserved(usize),
+}
+
+impl ResponseCost {
+    /// Returns the bytes to charge at admission.
+    pub fn reserved_bytes(self) -> usize {
+        match self {
+            Self::Actual => 0,
+            Self::Reserved(bytes) => bytes,
+        }
     }
 }
 
@@ -98,6 +197,7 @@ pub(super) struct Policy {
     pub quota: Quota,
     /// How early calls are shed when memory is short.
     pub priority: Priority,
+    pub response: ResponseCost,
     pub metadata: MetadataAccess,
     pub long_poll: LongPoll,
 }
@@ -147,24 +247,24 @@ pub trait RpcRequest: Targeted + Name + Default {
     fn handle(self, frontend: Frontend, call: Call) -> impl Future<Output = Result<Self::Response>> + Send;
 }
 
-/// Returns the name (`Service.Method`) and status of every RPC, in the order in which the API defines them.
+/// Returns the name (`Service.Method`) and status of every RPC of Temporal's API, in the order of its definition.
 pub fn rpc_table() -> Vec<(String, RpcStatus)> {
     let row = |(service, method): (String, String)| {
         let rpc = all().find(|rpc| rpc.service == service && rpc.name == method);
         let name = format!("{}.{method}", service.rsplit('.').next().unwrap_or_default());
         (name, rpc.map_or(RpcStatus::Unimplemented, |rpc| rpc.status))
     };
-    api_methods().into_iter().map(row).collect()
+    methods_of(API_DESCRIPTORS, &[WORKFLOW_SERVICE, OPERATOR_SERVICE]).into_iter().map(row).collect()
 }
 
-/// Returns the full service name and the method name of every RPC in the API's descriptors.
-fn api_methods() -> Vec<(String, String)> {
-    let set = FileDescriptorSet::decode(API_DESCRIPTORS).expect("the descriptors are generated at build time");
+/// Returns the full service name and the method name of every RPC of `services`.
+fn methods_of(descriptors: &[u8], services: &[&str]) -> Vec<(String, String)> {
+    let set = FileDescriptorSet::decode(descriptors).expect("the descriptors are generated at build time");
     let mut methods = Vec::new();
     for file in &set.file {
         for service in &file.service {
             let full_name = format!("{}.{}", file.package(), service.name());
-            if [WORKFLOW_SERVICE, OPERATOR_SERVICE].contains(&full_name.as_str()) {
+            if services.contains(&full_name.as_str()) {
                 methods.extend(service.method.iter().map(|method| (full_name.clone(), method.name().to_owned())));
             }
         }
@@ -178,117 +278,5 @@ pub(super) fn policy(name: &str) -> Option<Policy> {
     match all().find(|rpc| rpc.name == name)?.action {
         Action::Handle(policy, _) => Some(policy),
         Action::Reject(_) => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn table_declares_every_api_rpc_once() {
-        let api: BTreeSet<(String, String)> = api_methods().into_iter().collect();
-        let declared: BTreeSet<(String, String)> =
-            all().map(|rpc| (rpc.service.to_owned(), rpc.name.to_owned())).collect();
-        assert_eq!(declared.len(), all().count(), "an RPC is declared twice");
-        assert_eq!(declared.symmetric_difference(&api).collect::<Vec<_>>(), Vec::<&(String, String)>::new());
-    }
-
-    #[test]
-    fn only_remote_clusters_are_unimplemented() {
-        let missing = all().filter(|rpc| rpc.status == RpcStatus::Unimplemented).map(|rpc| rpc.name);
-        assert_eq!(missing.collect::<Vec<_>>(), ["AddOrUpdateRemoteCluster"]);
-    }
-
-    #[test]
-    fn only_namespace_writes_have_a_held_column() {
-        for rpc in all().filter(|rpc| rpc.while_held != WhileHeld::Rejected) {
-            assert_eq!(rpc.requirement, Requirement::NamespaceWrite, "{}", rpc.name);
-        }
-    }
-
-    /// A handler gets a task token's namespace from the token, and an RPC without a handler from the first field.
-    #[test]
-    fn requests_have_the_fields_that_authorization_reads() {
-        let set = FileDescriptorSet::decode(API_DESCRIPTORS).expect("valid descriptors");
-        let table = concat!(include_str!("rpcs/table/workflows.rs"), include_str!("rpcs/table/operator.rs"));
-        for rpc in all() {
-            let name = format!("{}Request", rpc.name);
-            let files = set.file.iter().filter(|file| rpc.service.starts_with(file.package()));
-            let request =
-                files.flat_map(|file| &file.message_type).find(|message| message.name() == name).expect(&name);
-            let number = |name| {
-                request.field.iter().find(|field| field.name() == name).map(prost_types::FieldDescriptorProto::number)
-            };
-            if matches!(rpc.action, Action::Reject(_)) {
-                assert!(rpc.requirement == Requirement::ClusterAdmin || number("namespace") == Some(1), "{name}");
-            } else if number("task_token").or(number("namespace_id")).is_some() {
-                let row = table.split(&format!(" {name} =>")).nth(1).and_then(|rest| rest.split('}').next());
-                assert!(row.is_some_and(|row| row.contains("target:")), "{} needs a target column", rpc.name);
-            }
-        }
-    }
-
-    /// A reference page lists the RPCs between two markers. `BRISTLECONE_REWRITE=1` regenerates that section.
-    #[test]
-    fn documented_rpc_table_is_current() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/rpcs.md");
-        let page = std::fs::read_to_string(path).expect("it is in the repository");
-        let expected = with_table(&page);
-        if std::env::var_os("BRISTLECONE_REWRITE").is_some() {
-            std::fs::write(path, expected).expect("the page is writable");
-        } else {
-            assert!(page == expected, "the RPC table in {path} is out of date; set BRISTLECONE_REWRITE=1");
-        }
-    }
-
-    fn with_table(page: &str) -> String {
-        const BEGIN: &str = "<!-- rpc-table -->";
-        const END: &str = "<!-- /rpc-table -->";
-        let section = format!("{BEGIN}\n{}\n{END}", table());
-        match (page.find(BEGIN), page.find(END)) {
-            (Some(begin), Some(end)) if begin < end => {
-                let (before, after) = (&page[..begin], &page[end + END.len()..]);
-                format!("{before}{section}{after}")
-            }
-            _ => format!("{}\n\n## RPCs\n\n{section}\n", page.trim_end()),
-        }
-    }
-
-    fn table() -> String {
-        let table = rpc_table();
-        let count = |wanted: fn(&RpcStatus) -> bool| table.iter().filter(|(_, status)| wanted(status)).count();
-        let missing = count(|status| *status == RpcStatus::Unimplemented);
-        let off = count(|status| *status == RpcStatus::Off);
-        let mut text = format!(
-            "{} of the API's {} RPCs are served. {off} more respond as Temporal does when the feature is disabled \
-             (deprecated versioning, remote clusters, triggers of workflow rules); the others return \
-             `UNIMPLEMENTED`.\n\n| RPC | Served | [Permission](../operate/authorization.md) |\n\
-             | --- | --- | --- |\n",
-            table.len() - missing - off,
-            table.len()
-        );
-        for (name, status) in &table {
-            let status = match status {
-                RpcStatus::Served => "yes".to_owned(),
-                RpcStatus::Partly(missing) => format!("partly: {missing}"),
-                RpcStatus::Off => "off".to_owned(),
-                RpcStatus::Unimplemented => "–".to_owned(),
-            };
-            let rpc = all().find(|rpc| name.ends_with(&format!(".{}", rpc.name))).expect("it is declared");
-            text.push_str(&format!("| {name} | {status} | {} |\n", rpc.requirement));
-        }
-        text.trim_end().to_owned()
-    }
-
-    #[test]
-    fn table_is_inserted_or_replaced() {
-        let fresh = with_table("# Title\n\nText.\n");
-        assert!(fresh.starts_with("# Title\n\nText.\n\n## RPCs\n\n<!-- rpc-table -->\n"), "{fresh}");
-        assert_eq!(with_table(&fresh), fresh);
-        let outdated = fresh.replace("| WorkflowService.RegisterNamespace", "| WorkflowService.Gone");
-        assert_eq!(with_table(&format!("{outdated}\nAfter.")), format!("{fresh}\nAfter."));
     }
 }

@@ -6,16 +6,16 @@
 //! rejects it, or counts and logs them.
 //!
 //! Nothing is known about a field that the descriptors lack. Current SDKs often send such fields to older servers, so
-//! they are rejected only in the calls that the table marks as `strict`: those that change configuration.
+//! they are rejected only in the calls that the table marks as `strict`: those that change configuration. The
+//! same goes for the admin calls that change something.
 
 mod table;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_base::memory::shape::{self, MessageType, Screen, Seen};
+use bristlecone_base::memory::shape::{MessageType, Screen, Seen};
 use bristlecone_machine::reply::invalid_argument;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use table::{Rule, TABLE, Treatment};
 use tokio::time::Instant;
@@ -55,6 +55,8 @@ pub(super) struct Screened<'a> {
     pub operation: &'a str,
     pub namespace: &'a str,
     pub client: &'a str,
+    /// Whether unknown fields are rejected, even though the table does not mark the request as strict.
+    pub is_strict: bool,
 }
 
 impl Findings {
@@ -108,8 +110,8 @@ impl Frontend {
         (package, name): (&str, &str),
         call: Screened<'_>,
     ) -> Result<()> {
-        let is_strict =
-            !findings.unknown.is_empty() && MessageType::named(package, name).is_some_and(|it| TABLE.is_strict(it));
+        let is_strict = call.is_strict
+            || !findings.unknown.is_empty() && MessageType::named(package, name).is_some_and(|it| TABLE.is_strict(it));
         self.report_unknown(&findings, is_strict, call)?;
         for rule in findings.rules {
             let field = rule.name.as_str();
@@ -132,21 +134,6 @@ impl Frontend {
             }
         }
         Ok(())
-    }
-
-    /// Screens a request to one of the server's own services, in which only unknown fields can occur. If `is_strict`,
-    /// they are rejected. A malformed request passes, and is left to the decoder.
-    ///
-    /// # Errors
-    /// `INVALID_ARGUMENT` for an unknown field.
-    pub(crate) fn screen_own(&self, package: &str, operation: &str, request: Bytes, is_strict: bool) -> Result<()> {
-        let (mut findings, name) = (Findings::default(), format!("{operation}Request"));
-        if MessageType::named(package, &name).is_none()
-            || shape::check_screened(package, &name, request, &mut findings).is_err()
-        {
-            return Ok(());
-        }
-        self.report_unknown(&findings, is_strict, Screened { operation, namespace: "", client: "" })
     }
 
     fn report_unknown(&self, findings: &Findings, is_strict: bool, call: Screened<'_>) -> Result<()> {
@@ -194,6 +181,8 @@ mod tests {
     use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
     use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest as Start;
     use bristlecone_proto::{FEATURE_LEVEL_MAX, Message, Name};
+
+    use bristlecone_base::memory::shape;
 
     use super::*;
 

@@ -57,10 +57,13 @@ struct Task<'a> {
 impl CallTrace {
     /// Begins the tracing state of a call that has this metadata.
     pub fn new(tracer: &Tracer, rpc: &'static Rpc, headers: Option<&HeaderMap>) -> Self {
-        Self(tracer.is_on().then(|| {
-            let caller = headers.and_then(propagation::from_headers);
-            Arc::new(State { tracer: tracer.clone(), rpc, caller, span: OnceLock::new() })
-        }))
+        if !tracer.is_on() {
+            return Self(None);
+        }
+        let caller = headers.and_then(propagation::from_headers);
+        // An admin call never starts a trace, because the console and `cluster status --watch` make one every second.
+        let is_traced = caller.is_some() || !rpc.is_admin();
+        Self(is_traced.then(|| Arc::new(State { tracer: tracer.clone(), rpc, caller, span: OnceLock::new() })))
     }
 
     /// Decides whether the call is traced, and starts its span if so.

@@ -1,14 +1,13 @@
 //! The gRPC transport of the API port.
 //!
 //! # Contract
-//! This layer handles message framing, compression and status codes. It passes each call of
-//! Temporal's API to the [frontend](crate::frontend), which admits and handles it. It also serves the health,
-//! reflection, admin and test services.
+//! This layer handles message framing, compression and status codes. It passes each call of Temporal's API and of the
+//! admin service to the [frontend](crate::frontend), which admits and handles it. It serves the health, reflection and
+//! test services itself.
 //!
 //! [`ApiService::listen`] serves a port. The simulation calls the service directly, without a network.
 
 mod access;
-mod admin;
 mod codec;
 pub(crate) mod headers;
 mod service;
@@ -20,6 +19,5 @@ mod tests;
 pub mod unjoined;
 mod upload;
 
-pub use admin::admin_server;
 pub use service::ApiService;
-pub(crate) use service::{OTHER_REQUEST_BYTES_MAX, request_bytes_max, share_of};
+pub(crate) use service::request_bytes_max;

@@ -2,12 +2,11 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 
 use bristlecone_base::memory::{Account, Charge, Exhausted, Priority, Tenant};
 use bristlecone_base::tls::{Listener, Port};
-use bristlecone_base::traces::{self, Span};
 use bristlecone_proto::OWN_DESCRIPTORS;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
@@ -23,27 +22,28 @@ use tonic_reflection::server::Builder;
 use tower::ServiceExt;
 
 use super::test_service::{TestCall, served_descriptors};
-use super::{access, admin, codec, headers, status, temporal_admin, upload};
+use super::{access, codec, headers, status, temporal_admin, upload};
 use crate::auth::{Caller, Origin};
 use crate::connection::{self, Client, Handler, Options, Paid, Pools, Running, STREAMS_MAX, Sender, Unsent, Uploads};
-use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
-use crate::frontend::observe::Outcome;
-use crate::frontend::rpcs::{self, OPERATOR_SERVICE, WORKFLOW_SERVICE};
-use crate::frontend::{Call, CallMetadata, Frontend, errors};
+use crate::frontend::admission::{AdmittedCall, Endpoint, GUEST_REQUEST_BYTES_MAX};
+use crate::frontend::rpcs::routes::{self, Entrance, Route};
+use crate::frontend::rpcs::{self, OPERATOR_SERVICE, SMALL_REQUEST_BYTES_MAX, WORKFLOW_SERVICE};
+use crate::frontend::{Call, CallMetadata, Frontend, GUESTS, errors};
 
 /// Service names that health checks may ask about. The empty name means the whole node.
 pub(super) const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
 
-/// Maximum size in bytes of a request to the admin, health or reflection service.
-pub(crate) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
-/// Maximum size in bytes of an anonymous request to an open method, while authorization is on.
-pub(super) const GUEST_REQUEST_BYTES_MAX: usize = 1 << 10;
+/// The calls of the auxiliary services, by request path.
+static ROUTES: LazyLock<HashMap<String, &Route>> = LazyLock::new(|| {
+    let served = routes::all().filter(|route| matches!(route.entrance, Entrance::Grpc | Entrance::GrpcStream));
+    served.map(|route| (route.method.path(), route)).collect()
+});
 
-/// All gRPC services of the API port: Temporal's API, health checks, reflection and the node's additional services.
+/// All gRPC services of the API port: Temporal's API, the admin service, health checks and reflection.
 #[derive(Clone)]
 pub struct ApiService {
     frontend: Frontend,
-    /// The endpoints of Temporal's API, by request path.
+    /// The endpoints of the frontend, by request path.
     endpoints: Arc<HashMap<String, Endpoint>>,
     health: HealthReporter,
     others: Routes,
@@ -51,12 +51,12 @@ pub struct ApiService {
 }
 
 impl ApiService {
-    /// Creates the service, with the additional services in `own`. The metrics recorder must already be installed.
-    pub fn new(frontend: Frontend, own: Routes) -> Self {
+    /// Creates the service. The metrics recorder must already be installed.
+    pub fn new(frontend: Frontend) -> Self {
         let endpoints = rpcs::all().map(|rpc| (rpc.method().path(), Endpoint::new(rpc)));
         let endpoints = Arc::new(endpoints.collect());
         let reporter = HealthReporter::new();
-        let others = own.add_service(HealthServer::new(HealthService::from_health_reporter(reporter.clone())));
+        let others = Routes::new(HealthServer::new(HealthService::from_health_reporter(reporter.clone())));
         let others = add_reflection(others, &served_descriptors(frontend.test_clock().is_some()));
         let uploads = Arc::new(Uploads::new(frontend.memory().uploads.clone()));
         Self { frontend, endpoints, health: reporter, others, uploads }
@@ -110,18 +110,20 @@ impl ApiService {
     }
 
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
+        let path = request.uri().path();
+        let Some(endpoint) = self.endpoints.get(path) else {
+            let Some(route) = ROUTES.get(path).copied() else {
+                // Clients rely on this code to detect an older server.
+                return temporal_admin::refusal(path).unwrap_or_else(|| tonic::Status::unimplemented("")).into_http();
+            };
+            let serve = |request| self.serve_other_in_time(route, request);
+            return Box::pin(access::guarded(self.frontend.guard(), route.method, request, serve)).await;
+        };
         let is_reserved = request.extensions().get::<Client>().is_some_and(Client::is_reserved);
-        if is_reserved && request.uri().path().starts_with("/temporal.") {
+        if is_reserved && !endpoint.rpc().is_for_operators() {
             let message = "this node has reached its connection limit; retry on another";
             return tonic::Status::unavailable(message).into_http();
         }
-        let Some(endpoint) = self.endpoints.get(request.uri().path()) else {
-            if let Some(refusal) = temporal_admin::refusal(request.uri().path()) {
-                return refusal.into_http();
-            }
-            let serve = |request| self.serve_other_in_time(request);
-            return Box::pin(access::guarded(self.frontend.guard(), request, serve)).await;
-        };
         let polls_end = request.extensions().get::<Client>().and_then(Client::polls_end);
         let metadata = CallMetadata { polls_end, ..headers::metadata(request.headers()) };
         let origin = Origin::of(request.headers(), request.extensions());
@@ -133,7 +135,7 @@ impl ApiService {
     async fn exchange(&self, call: AdmittedCall, request: http::Request<Body>) -> http::Response<Body> {
         let (head, body) = request.into_parts();
         let client = head.extensions.get::<Client>().cloned();
-        let bytes_max = request_bytes_max(call.is_guest(), self.frontend.extra_request_bytes());
+        let bytes_max = request_bytes_max(&call, self.frontend.extra_request_bytes());
         let headers = codec::needed_headers(&head.headers);
         drop(head);
         let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
@@ -147,49 +149,39 @@ impl ApiService {
         until_sent(response, memory.take_response(), running)
     }
 
-    async fn serve_other_in_time(&self, request: http::Request<Body>) -> http::Response<Body> {
+    async fn serve_other_in_time(&self, route: &Route, request: http::Request<Body>) -> http::Response<Body> {
         let deadline = Call::new(&headers::metadata(request.headers()), Instant::now()).hard_deadline();
-        let span = admin::start_span(self.frontend.tracer(), &request);
-        let response = async move {
-            let response = tokio::time::timeout_at(deadline, self.serve_other(request)).await;
-            let response = response.unwrap_or_else(|_| Err(status::of(errors::deadline_exceeded())));
-            response.unwrap_or_else(tonic::Status::into_http)
-        };
-        let record_status = |span: &Span, response: &http::Response<Body>| {
-            span.set_grpc_status(response.failure().map_or(tonic::Code::Ok, |(code, _)| code.into()));
-        };
-        traces::within(span, response, record_status).await
+        let response = tokio::time::timeout_at(deadline, self.serve_other(route, request)).await;
+        let response = response.unwrap_or_else(|_| Err(status::of(errors::deadline_exceeded())));
+        response.unwrap_or_else(tonic::Status::into_http)
     }
 
-    /// Serves a call to an auxiliary service. Admin calls and health checks are small and get the highest memory
-    /// priority. Reflection and health watches are long-lived streams, so they get the priority of waiting calls.
-    async fn serve_other(&self, request: http::Request<Body>) -> Result<http::Response<Body>, tonic::Status> {
-        let is_reflection = request.uri().path().starts_with("/grpc.reflection.");
-        let is_stream = is_reflection || request.uri().path().ends_with("/Watch");
+    /// Serves a call to an auxiliary service.
+    async fn serve_other(
+        &self,
+        route: &Route,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, tonic::Status> {
+        let is_reflection = route.method.name == routes::REFLECTION.method.name;
+        let is_stream = route.entrance == Entrance::GrpcStream;
         let client = request.extensions().get::<Client>().cloned();
         let sender = Sender::of(request.extensions().get::<Arc<Caller>>().map(Arc::as_ref));
         let (budget, connection) = (self.frontend.memory(), client.as_ref().map_or(Tenant::NONE, Client::tenant));
-        let is_guest = sender == Sender::Guest;
-        let bytes_max = if is_guest { GUEST_REQUEST_BYTES_MAX } else { admin::bytes_max(request.uri().path()) };
+        let bytes_max = if sender == Sender::Guest { GUEST_REQUEST_BYTES_MAX } else { SMALL_REQUEST_BYTES_MAX };
         // Only reflection takes several messages. It needs a role, and accepts no compression.
         let request =
             if is_reflection { request } else { upload::receive_plain(&self.uploads, request, bytes_max).await? };
-        let request = admin::screened(&self.frontend, request).await?;
         let running = client.filter(|_| !is_stream).map(|client| client.begin_call(sender));
-        let charge = if is_stream {
-            budget.requests.try_charge(share_of(sender, connection).0, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter)
-        } else {
-            charge_response(&budget.responses, sender, connection, running.as_ref())
-        };
+        let account = if is_stream { &budget.requests } else { &budget.responses };
+        let charge = charge_response(account, route, sender, connection, running.as_ref());
         let charge = charge.map_err(|exhausted| status::of(exhausted.into()))?;
-        let mut response = self.route_other(request).await;
-        response.extensions_mut().insert(sender);
+        let response = self.route_other(route, request).await;
         let response = if is_stream { response.map(|body| self.until_drained(body)) } else { response };
         Ok(until_sent(response, charge, running))
     }
 
-    async fn route_other(&self, request: http::Request<Body>) -> http::Response<Body> {
-        if let Some(call) = TestCall::of(&self.frontend, request.uri().path()) {
+    async fn route_other(&self, route: &Route, request: http::Request<Body>) -> http::Response<Body> {
+        if let Some(call) = TestCall::of(&self.frontend, route) {
             return call.serve(request).await;
         }
         let Ok(response) = self.others.clone().oneshot(request).await;
@@ -243,35 +235,29 @@ fn until_sent(mut response: http::Response<Body>, charge: Charge, running: Optio
     response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(|data| unsent.tie(data)))))
 }
 
-/// Returns the maximum size in bytes of a request to Temporal's API, given what raised payload limits add.
-pub(crate) fn request_bytes_max(is_guest: bool, extra_bytes: usize) -> usize {
-    if is_guest { GUEST_REQUEST_BYTES_MAX } else { codec::REQUEST_BYTES_MAX + extra_bytes }
+/// Returns the maximum size in bytes of a call's request, given what raised payload limits add in Temporal's API.
+pub(crate) fn request_bytes_max(call: &AdmittedCall, extra_bytes: usize) -> usize {
+    call.request_bytes_max().unwrap_or(codec::REQUEST_BYTES_MAX + extra_bytes)
 }
 
-/// Charges the response to a unary call of an auxiliary service, which its client may leave unread.
+/// Charges the response to a call of an auxiliary service, which its client may leave unread. More connections get
+/// neither anonymous callers nor a tenant a larger share.
 ///
 /// A connection's only call is free, so that a load balancer's health check succeeds even when its share is used up.
 fn charge_response(
     account: &Account,
+    route: &Route,
     sender: Sender,
     connection: Tenant,
     running: Option<&Running>,
 ) -> Result<Charge, Exhausted> {
-    if sender != Sender::Trusted && running.is_some_and(|running| running.began_alone) {
-        return Ok(account.charge(connection, 0));
-    }
-    let (tenant, priority) = share_of(sender, connection);
-    account.try_charge(tenant, OTHER_REQUEST_BYTES_MAX, priority)
-}
-
-/// Returns whose share of memory a call of an auxiliary service uses, and its priority. More connections get neither
-/// anonymous callers nor a tenant a larger share.
-pub(crate) fn share_of(sender: Sender, connection: Tenant) -> (Tenant, Priority) {
-    match sender {
+    let (tenant, priority) = match sender {
+        Sender::Trusted => (connection, route.priority),
+        _ if running.is_some_and(|running| running.began_alone) => return Ok(account.charge(connection, 0)),
         Sender::Guest => (Tenant::of(GUESTS), Priority::Waiter),
         Sender::Tenant(tenant) => (Tenant::numbered(tenant), Priority::Waiter),
-        Sender::Trusted => (connection, Priority::Completion),
-    }
+    };
+    account.try_charge(tenant, route.response.reserved_bytes(), priority)
 }
 
 fn add_reflection(routes: Routes, api_descriptors: &[u8]) -> Routes {
@@ -284,8 +270,8 @@ fn add_reflection(routes: Routes, api_descriptors: &[u8]) -> Routes {
     let valid = "the descriptors are generated at build time";
     let (v1, v1alpha) = (builder().build_v1().expect(valid), builder().build_v1alpha().expect(valid));
     routes
-        .add_service(v1.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
-        .add_service(v1alpha.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
+        .add_service(v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX))
+        .add_service(v1alpha.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX))
 }
 
 #[cfg(test)]
@@ -303,13 +289,13 @@ mod tests {
             let client = Client::new(pool.admit().await.expect("not full").usage().clone(), false);
             let call = || {
                 let running = client.clone().begin_call(Sender::Guest);
-                charge_response(&account, Sender::Guest, client.tenant(), Some(&running))
+                charge_response(&account, &routes::HEALTH_CHECK, Sender::Guest, client.tenant(), Some(&running))
                     .ok()
                     .map(|charge| (charge, running))
             };
             unread.push(call().expect("a connection's only call is admitted"));
             unread.extend(std::iter::from_fn(call));
         }
-        account.check(Tenant::of("shop"), OTHER_REQUEST_BYTES_MAX, Priority::Start).expect("there is room");
+        account.check(Tenant::of("shop"), SMALL_REQUEST_BYTES_MAX, Priority::Start).expect("there is room");
     }
 }

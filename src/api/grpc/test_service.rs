@@ -19,22 +19,11 @@ use prost_types::FileDescriptorSet;
 use tonic::body::Body;
 
 use super::codec;
-use super::service::OTHER_REQUEST_BYTES_MAX;
-use crate::auth::{Method, Requirement};
+use crate::frontend::rpcs::SMALL_REQUEST_BYTES_MAX;
+use crate::frontend::rpcs::routes::{Route, TEST_SERVICE};
 use crate::frontend::{Frontend, Result, errors};
 
 const PACKAGE: &str = "temporal.api.testservice.v1";
-const SERVICE: &str = "temporal.api.testservice.v1.TestService";
-
-/// Every RPC of the service. The clock is shared by all namespaces, so moving it needs the cluster's admin role.
-pub(super) const TEST_METHODS: [Method; 6] = [
-    Method { service: SERVICE, name: "LockTimeSkipping", requirement: Requirement::ClusterAdmin },
-    Method { service: SERVICE, name: "UnlockTimeSkipping", requirement: Requirement::ClusterAdmin },
-    Method { service: SERVICE, name: "Sleep", requirement: Requirement::ClusterAdmin },
-    Method { service: SERVICE, name: "SleepUntil", requirement: Requirement::ClusterAdmin },
-    Method { service: SERVICE, name: "UnlockTimeSkippingWithSleep", requirement: Requirement::ClusterAdmin },
-    Method { service: SERVICE, name: "GetCurrentTime", requirement: Requirement::ClusterRead },
-];
 
 /// A call of the service on a node that has it.
 pub(super) struct TestCall {
@@ -54,16 +43,15 @@ pub(super) fn served_descriptors(has_test_service: bool) -> Cow<'static, [u8]> {
 }
 
 impl TestCall {
-    /// Returns the call that a request with this path makes, or `None` if this node has no such RPC.
-    pub fn of(frontend: &Frontend, path: &str) -> Option<Self> {
-        let clock = Arc::clone(frontend.test_clock()?);
-        let method = TEST_METHODS.iter().find(|method| method.path() == path)?.name;
-        Some(Self { frontend: frontend.clone(), clock, method })
+    /// Returns the call that a request for `route` makes, or `None` if it is not for this node's test service.
+    pub fn of(frontend: &Frontend, route: &Route) -> Option<Self> {
+        let clock = Arc::clone(frontend.test_clock().filter(|_| route.method.service == TEST_SERVICE)?);
+        Some(Self { frontend: frontend.clone(), clock, method: route.method.name })
     }
 
     /// Handles the call.
     pub async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
-        codec::serve(request, OTHER_REQUEST_BYTES_MAX, Box::new(|message| self.handle(message).boxed())).await
+        codec::serve(request, SMALL_REQUEST_BYTES_MAX, Box::new(|message| self.handle(message).boxed())).await
     }
 
     async fn handle(self, request: Bytes) -> Result<Vec<u8>> {
@@ -113,8 +101,9 @@ mod tests {
     fn reflection_has_the_service_only_where_it_is_served() {
         let methods = |has_test_service| {
             let pool = DescriptorPool::decode(&*served_descriptors(has_test_service)).expect("valid descriptors");
-            pool.get_service_by_name(SERVICE).map(|service| service.methods().count())
+            pool.get_service_by_name(TEST_SERVICE).map(|service| service.methods().count())
         };
-        assert_eq!([methods(true), methods(false)], [Some(TEST_METHODS.len()), None]);
+        let declared = crate::frontend::rpcs::routes::all().filter(|route| route.method.service == TEST_SERVICE);
+        assert_eq!([methods(true), methods(false)], [Some(declared.count()), None]);
     }
 }

@@ -24,12 +24,13 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 use tower::{ServiceExt, service_fn};
 
-use super::service::{GUEST_REQUEST_BYTES_MAX, HEALTH_NAMES};
-use super::{access, admin, upload};
-use crate::auth::Guard;
+use super::service::HEALTH_NAMES;
+use super::{access, status, upload};
+use crate::auth::{Caller, Guard, Method};
 use crate::connection::{self, Handler, Options, Uploads};
+use crate::frontend::admission::GUEST_REQUEST_BYTES_MAX;
+use crate::frontend::rpcs::{self, Rpc, RpcRequest};
 
-const JOIN_NODE_PATH: &str = "/bristlecone.admin.v1.AdminService/JoinNode";
 const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
 
 /// The seed that an operator gives to a node with `cluster join`.
@@ -64,6 +65,7 @@ pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: 
     let health = HealthServer::new(HealthService::from_health_reporter(reporter));
     // The node's own memory budget does not exist yet.
     let uploads = Arc::new(Uploads::new(Budget::new(Plan::development()).uploads.clone()));
+    let join = rpcs::all().find(|rpc| rpc.name == JoinNodeRequest::RPC).map(Rpc::method).expect("it has a row");
     let handler: Handler = Arc::new(move |request: http::Request<Body>| {
         let (node, health, uploads) = (node.clone(), health.clone(), Arc::clone(&uploads));
         let respond = async move {
@@ -73,7 +75,7 @@ pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: 
                     let Ok(response) = health.oneshot(request).await;
                     Ok(response)
                 }
-                JOIN_NODE_PATH => Ok(node.serve_join_node(&uploads, request).await),
+                path if path == join.path() => Ok(node.serve_join_node(join, &uploads, request).await),
                 _ => Err(Status::unavailable(node.reason())),
             }
         };
@@ -88,11 +90,21 @@ impl Unjoined {
         self.health.unready_reason().unwrap_or_else(|| "the node has just started; retry".to_string())
     }
 
-    async fn serve_join_node(self, uploads: &Uploads, request: http::Request<Body>) -> http::Response<Body> {
+    async fn serve_join_node(
+        self,
+        method: Method,
+        uploads: &Uploads,
+        request: http::Request<Body>,
+    ) -> http::Response<Body> {
         let guard = Arc::clone(&self.guard);
         let handler = service_fn(move |request: Request<JoinNodeRequest>| {
-            let (node, ids) = (self.clone(), vec![("seed", request.get_ref().seed.clone())]);
-            async move { node.join_node(admin::begin(request, ids).await?.request) }
+            let node = self.clone();
+            async move {
+                if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
+                    caller.begin("", vec![("seed", request.get_ref().seed.clone())]).await.map_err(status::of)?;
+                }
+                node.join_node(request.into_inner())
+            }
         });
         let mut grpc = tonic::server::Grpc::new(MessageCodec::<JoinNodeResponse, JoinNodeRequest>::default());
         let serve = |request| async move {
@@ -101,7 +113,7 @@ impl Unjoined {
                 Err(status) => status.into_http(),
             }
         };
-        access::guarded(&guard, request, serve).await
+        access::guarded(&guard, method, request, serve).await
     }
 
     fn join_node(&self, JoinNodeRequest { seed, .. }: JoinNodeRequest) -> Result<Response<JoinNodeResponse>, Status> {

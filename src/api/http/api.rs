@@ -13,14 +13,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use percent_encoding::percent_decode_str;
 
 use super::json::{self, Format};
+use super::response;
 use super::routes::{Match, Route, Routes};
 use super::transfer::Transfer;
-use super::{admin, response};
 use crate::auth::Origin;
 use crate::connection::{Client, Sender};
 use crate::frontend::admission::{AdmittedCall, Endpoint};
 use crate::frontend::{CallMetadata, Frontend, Result, SERVER_VERSION, rpcs};
-use crate::grpc::{ApiService, headers, request_bytes_max, status};
+use crate::grpc::{headers, request_bytes_max};
 
 /// The request headers that become metadata of the call. Others do only if they have [`METADATA_PREFIX`].
 const FORWARDED_HEADERS: [&str; 7] =
@@ -80,28 +80,19 @@ impl Api {
     }
 
     /// Serves a request whose body is the canonical JSON for the RPC `name`, which may be one of the admin service.
-    pub async fn handle_named(
-        &self,
-        name: &str,
-        grpc: &ApiService,
-        head: &Parts,
-        transfer: &mut Transfer,
-    ) -> http::Response<Bytes> {
+    pub async fn handle_named(&self, name: &str, head: &Parts, transfer: &mut Transfer) -> http::Response<Bytes> {
         let format = Format::CANONICAL;
         let outcome = match Route::named(name) {
-            None => Err(status::of(plain(code::NOT_FOUND, "this node has no RPC of that name"))),
-            Some(route) if route.is_admin() => {
-                admin::call(grpc, route, head, forwarded_headers(&head.headers), transfer).await
-            }
+            None => Err(plain(code::NOT_FOUND, "this node has no RPC of that name")),
             Some(route) => {
                 let found = Match { route, parameters: Vec::new() };
                 let request = Request { head, found, is_form: false, body_format: format, response_format: format };
-                self.call(&request, transfer).await.map_err(status::of)
+                self.call(&request, transfer).await
             }
         };
         let mut response = match outcome {
             Ok(body) => response::of(StatusCode::OK, format.media_type(), body),
-            Err(failure) => response::of_status(&failure, format),
+            Err(rejection) => response::error(rejection, format),
         };
         // The caller has not asked for a variant, so it expects the usual media type.
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(Format::DEFAULT.media_type()));
@@ -126,11 +117,8 @@ impl Api {
 impl Request<'_> {
     async fn exchange(&self, mut call: AdmittedCall, transfer: &mut Transfer, extra_bytes: usize) -> Result<Bytes> {
         // JSON has payloads in Base64.
-        let bytes_max = request_bytes_max(call.is_guest(), extra_bytes / 3 * 4).min(if self.is_form {
-            FORM_BYTES_MAX
-        } else {
-            usize::MAX
-        });
+        let bytes_max =
+            request_bytes_max(&call, extra_bytes / 3 * 4).min(if self.is_form { FORM_BYTES_MAX } else { usize::MAX });
         let body = transfer.read_json(bytes_max, Sender::of(call.caller())).await?;
         // Besides the body and its encoding, there are two copies of the value that is being converted.
         let scratch = memory::scratch(4 * body.len())?;

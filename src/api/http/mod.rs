@@ -4,7 +4,6 @@
 //! The HTTP port shares its connection limits, time limits, TLS settings and graceful shutdown with the API port (see
 //! [`crate::connection`]). A call of the JSON API then takes the same admission path as a gRPC call.
 
-mod admin;
 mod api;
 pub(crate) mod browsers;
 mod json;

@@ -1,11 +1,6 @@
 //! The Nexus routes, on which callers start and cancel operations, and handlers complete them.
 //!
-//! ```text
-//! /namespaces/{namespace}/task-queues/{queue}/nexus-services/{service}/{operation}[/cancel]
-//! /nexus/endpoints/{id}/services/{service}/{operation}[/cancel]
-//! /namespaces/{namespace}/nexus/callback
-//! /nexus/callback
-//! ```
+//! `frontend/rpcs/table/routes.rs` has their paths.
 
 use std::sync::Arc;
 
@@ -22,8 +17,9 @@ use http::request::Parts;
 use super::transfer::Transfer;
 use crate::auth::Origin;
 use crate::connection::{Sender, UploadError};
-use crate::frontend::nexus_gateway::{Admitted, NexusCall, NexusResult, NexusRoute, SERVICE};
+use crate::frontend::nexus_gateway::{Admitted, NexusCall, NexusResult, NexusRoute};
 use crate::frontend::observe::Meter;
+use crate::frontend::rpcs::routes::NEXUS_SERVICE;
 use crate::frontend::{Call, CallMetadata, Frontend};
 
 /// Allowance for a request's headers and for the task that serves it.
@@ -48,11 +44,12 @@ struct Exchange<'a> {
 /// extensions that [`crate::auth::Origin::of`] reads.
 pub(super) async fn handle(frontend: &Frontend, head: &Parts, transfer: &mut Transfer) -> Option<Response<Bytes>> {
     let (route, rest) = route(head.uri.path())?;
-    let (method, priority) = match rest {
-        None => ("CompleteNexusOperation", Priority::Completion),
-        Some(rest) if rest.split('/').count() > 2 => ("CancelNexusOperation", Priority::Waiter),
-        Some(_) => ("StartNexusOperation", Priority::Waiter),
+    let method = match rest {
+        None => "CompleteNexusOperation",
+        Some(rest) if rest.split('/').count() > 2 => "CancelNexusOperation",
+        Some(_) => "StartNexusOperation",
     };
+    let priority = route.as_ref().map_or(Priority::Waiter, |route| route.row().priority);
     let timeout = server::request_timeout(&head.headers);
     let metadata = CallMetadata { timeout: timeout.clone().ok().flatten(), ..CallMetadata::default() };
     let call = Call::new(&metadata, tokio::time::Instant::now());
@@ -168,7 +165,8 @@ fn route(path: &str) -> Option<(Option<NexusRoute>, Option<&str>)> {
 /// Starts the server span of an authenticated request, if it is sampled.
 fn start_span(frontend: &Frontend, method: &'static str, head: &Parts, call: &Call) -> Option<Span> {
     let tracer = Some(frontend.tracer()).filter(|tracer| tracer.is_on())?;
-    let span = tracer.sample(propagation::from_headers(&head.headers))?.serve("nexus", SERVICE, method, call.started);
+    let span =
+        tracer.sample(propagation::from_headers(&head.headers))?.serve("nexus", NEXUS_SERVICE, method, call.started);
     // This remains if the caller disconnects or its deadline passes.
     span.set(attribute::OUTCOME, "canceled");
     Some(span)

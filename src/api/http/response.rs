@@ -23,12 +23,8 @@ pub fn of(status: StatusCode, media_type: &'static str, body: Bytes) -> http::Re
 
 /// Converts a rejection, with its detail.
 pub(crate) fn error(rejection: Rejection, format: Format) -> http::Response<Bytes> {
-    of_status(&grpc::status::of(rejection), format)
-}
-
-/// Converts the status of a failed gRPC call, with its detail.
-pub(super) fn of_status(status: &Status, format: Format) -> http::Response<Bytes> {
-    let body = detailed(status, format).unwrap_or_else(|| {
+    let status = grpc::status::of(rejection);
+    let body = detailed(&status, format).unwrap_or_else(|| {
         let body = serde_json::json!({ "code": i32::from(status.code()), "message": status.message() });
         Bytes::from(if format.is_pretty { format!("{body:#}") } else { body.to_string() })
     });

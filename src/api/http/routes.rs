@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use bristlecone_base::proto_json;
-use bristlecone_proto::admin::admin_service_server::SERVICE_NAME as ADMIN_SERVICE;
 use bristlecone_storage::runtime::compute;
 use http::Method;
 use prost_reflect::{MethodDescriptor, ServiceDescriptor};
 
-use crate::frontend::rpcs::{OPERATOR_SERVICE, WORKFLOW_SERVICE};
+use crate::frontend::rpcs::{ADMIN_SERVICE, OPERATOR_SERVICE, WORKFLOW_SERVICE};
 
 /// One line for each annotation: the RPC, the method and the path. The descriptors that `temporalio-protos` compiles
 /// lack all options, so `cluster-tests/tidy` generates this list from that crate's `.proto` files.
@@ -85,11 +84,6 @@ impl Route {
         NAMED.get().unwrap_or_else(|| compute(|| NAMED.get_or_init(build))).get(name)
     }
 
-    /// Returns whether the RPC belongs to the admin service.
-    pub fn is_admin(&self) -> bool {
-        self.rpc.parent_service().full_name() == ADMIN_SERVICE
-    }
-
     fn parse(line: &str) -> Option<Self> {
         let (name, rest) = line.split_once(' ')?;
         let (method, template) = rest.split_once(' ')?;
@@ -128,7 +122,9 @@ mod tests {
         for rpc in named_rpcs() {
             assert_eq!(Route::named(rpc.name()).expect("it is listed").rpc, rpc);
         }
-        assert!(Route::named("ClusterStatus").is_some_and(Route::is_admin));
+        assert!(
+            Route::named("ClusterStatus").is_some_and(|route| route.rpc.parent_service().full_name() == ADMIN_SERVICE)
+        );
     }
 
     #[test]

@@ -21,14 +21,12 @@ use super::json::Format;
 use super::openapi::Version;
 use super::transfer::Transfer;
 use super::{browsers, nexus, response};
-use crate::auth::{Method, Origin, Requirement};
+use crate::auth::Origin;
 use crate::connection::{self, Handler, Options, Pools, STREAMS_MAX, Uploads};
 use crate::frontend::Frontend;
+use crate::frontend::rpcs::routes;
 use crate::grpc::ApiService;
 use crate::grpc::unjoined::Unjoined;
-
-/// Reading an OpenAPI document needs credentials but no role, because it is the same for every cluster.
-const OPENAPI: Method = Method { service: "http", name: "GetOpenApiDocument", requirement: Requirement::Authenticated };
 
 /// Everything that the HTTP port serves.
 pub struct HttpService {
@@ -75,7 +73,7 @@ impl HttpService {
     async fn respond(&self, head: &Parts, transfer: &mut Transfer) -> Result<http::Response<Bytes>, Rejection> {
         browsers::check(head, &self.frontend.settings().http.allowed_hosts, self.is_local_only)?;
         if let Some(version) = Version::at(head.uri.path()).filter(|_| head.method == http::Method::GET) {
-            self.frontend.guard().admit(OPENAPI, Origin::of(&head.headers, &head.extensions)).await?;
+            self.frontend.admit_route(&routes::OPENAPI, Origin::of(&head.headers, &head.extensions)).await?;
             transfer.share_body();
             return Ok(response::of(StatusCode::OK, version.media_type(), version.document()));
         }

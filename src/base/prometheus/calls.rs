@@ -43,6 +43,8 @@ const CALLER_FAULTS: [i32; 8] = [1, 3, 5, 6, 7, 9, 11, 16];
 pub enum Service {
     /// The API.
     Frontend,
+    /// Our admin service, which Temporal lacks.
+    Admin,
     /// The shards.
     History,
     /// The task queues.
@@ -116,6 +118,7 @@ impl Service {
     fn name(self) -> &'static str {
         match self {
             Self::Frontend => "frontend",
+            Self::Admin => "admin",
             Self::History => "history",
             Self::Matching => "matching",
         }

@@ -178,11 +178,18 @@ pub(super) async fn describe(args: DescribeArgs<impl Subject>) -> anyhow::Result
 
 /// Lists the limits on workflows, or those of task queues.
 pub(super) async fn list(scope: Scope, of_workflows: bool) -> anyhow::Result<Outcome> {
-    let request = ListConcurrencyLimitsRequest { namespace: scope.namespace()? };
-    let listed =
-        call_with_retries(&scope.target, async |admin| admin.list_concurrency_limits(request.clone()).await).await?;
-    let (title, limits) =
-        if of_workflows { ("WORKFLOW TYPE", listed.workflows) } else { ("TASK QUEUE", listed.queues) };
+    let mut request = ListConcurrencyLimitsRequest { namespace: scope.namespace()?, ..Default::default() };
+    let mut limits = Vec::new();
+    loop {
+        let page = call_with_retries(&scope.target, async |admin| admin.list_concurrency_limits(request.clone()).await)
+            .await?;
+        limits.extend(if of_workflows { page.workflows } else { page.queues });
+        if page.next_page_token.is_empty() {
+            break;
+        }
+        request.next_page_token = page.next_page_token;
+    }
+    let title = if of_workflows { "WORKFLOW TYPE" } else { "TASK QUEUE" };
     view::print_list(scope.target.output, title, &limits);
     Ok(view::outcome(&limits))
 }

@@ -7,10 +7,8 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::MethodRouter;
-use bristlecone_api::auth::{Guard, Method, Origin, Refusal, Requirement};
-
-const SCRAPE: Method =
-    Method { service: "bristlecone.http", name: "GetMetrics", requirement: Requirement::ClusterRead };
+use bristlecone_api::auth::{Guard, Origin, Refusal};
+use bristlecone_api::frontend::rpcs::routes::METRICS;
 
 /// Returns `route`, restricted to the callers that `guard` allows to read the cluster.
 pub(super) fn guarded<S: Clone + Send + Sync + 'static>(route: MethodRouter<S>, guard: Arc<Guard>) -> MethodRouter<S> {
@@ -19,7 +17,7 @@ pub(super) fn guarded<S: Clone + Send + Sync + 'static>(route: MethodRouter<S>, 
 
 async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
     let origin = Origin::of(request.headers(), request.extensions());
-    match guard.admit(SCRAPE, origin).await {
+    match guard.admit(METRICS.method, origin).await {
         Ok(_) => next.run(request).await,
         Err(Refusal::Unauthenticated(reason)) => {
             (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], reason).into_response()

@@ -1,14 +1,17 @@
 //! One tenant cannot use up what all share.
 
+use bristlecone_api::frontend::rpcs::{self, Rpc};
 use bristlecone_cluster_tests::api::{execution, payloads};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
+use bristlecone_proto::admin::WhoAmIRequest;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::*;
 use bristlecone_proto::temporal::api::enums::v1::CommandType;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_tier::tier;
+use futures::future::join_all;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -114,6 +117,40 @@ async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
         let (bank, request) = (secured.client(1, "bank", &["bank:write"]), start(BANK, &number.to_string()));
         bank.send_once(&path::<StartWorkflowExecutionRequest>(), request.encode_to_vec().into()).await.expect("served");
     }
+}
+
+#[tier(ci)]
+async fn every_rpc_of_a_tenant_counts_against_its_rate_limit_and_none_of_an_operator() {
+    const CALLS: usize = 40;
+    let limits = ["namespaceRPS", "namespaceRPS.visibility", "rps"].map(|key| format!("--set=frontend.{key}=1"));
+    // The namespaces are registered before the limits apply.
+    let mut secured = Secured::unstarted("rate-limits", 1, &[]);
+    secured.start().await;
+    secured.cluster.kill_all();
+    secured.cluster.node(1).flags.extend(limits);
+    secured.cluster.start_all();
+    let (tenant, root) = (secured.client(1, "tenant", &["shop:admin"]), secured.root());
+    tenant.send(&describe(SHOP)).await.expect("the node is ready");
+
+    // The first field of each of these requests is the namespace.
+    let request = Bytes::from(describe(SHOP).encode_to_vec());
+    let reads_or_is_ours = |rpc: &&Rpc| rpc.is_admin() || (rpc.requirement.is_read() && !rpc.may_wait());
+    for rpc in rpcs::all().filter(|rpc| rpc.requirement.needs_namespace()).filter(reads_or_is_ours) {
+        let (path, began) = (rpc.method().path(), std::time::Instant::now());
+        let outcomes = join_all((0..CALLS).map(|_| tenant.send_once(&path, request.clone()))).await;
+        // A handler of Temporal's API may reject an incomplete request before it admits the call.
+        let is_admitted = |outcome: &&Result<Bytes, Status>| {
+            outcome.as_ref().err().is_none_or(|status| rpc.is_admin() && status.code() != Code::ResourceExhausted)
+        };
+        let (admitted, allowed) = (outcomes.iter().filter(is_admitted).count(), 3 + began.elapsed().as_secs());
+        assert!(admitted as u64 <= allowed, "{} admitted {admitted} of {CALLS} calls", rpc.name);
+    }
+    let who_am_i = path::<WhoAmIRequest>();
+    let admitted = async |client: &Client| {
+        join_all((0..CALLS).map(|_| client.send_once(&who_am_i, Bytes::new()))).await.iter().flatten().count()
+    };
+    assert!(admitted(&tenant).await < CALLS, "a tenant's cluster-wide calls count against the node's limit");
+    assert_eq!(admitted(&root).await, CALLS);
 }
 
 /// Asserts that the first final response to a request is the rejection for this quota.

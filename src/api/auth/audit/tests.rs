@@ -6,7 +6,13 @@ use serde_json::Value;
 use super::*;
 use crate::auth::{Guard, Origin, Requirement};
 
-const METHOD: Method = Method { service: "Admin", name: "DrainNode", requirement: Requirement::ClusterAdmin };
+const METHOD: Method = Method {
+    service: "Admin",
+    name: "DrainNode",
+    requirement: Requirement::ClusterAdmin,
+    narrow_role: None,
+    audit: crate::auth::Audit::Always,
+};
 
 fn open(path: &Path) -> AuditLog {
     AuditLog::open(Some(path), Arc::new(SystemClock)).expect("the file opens")

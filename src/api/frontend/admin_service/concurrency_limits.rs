@@ -3,6 +3,8 @@
 //! # Contract
 //! A change succeeds only after every shard has been fenced. No attempt starts under the previous limits after that.
 
+mod page;
+
 use std::sync::Arc;
 
 use bristlecone_engine::matching::{self, RUNNING_MAX};
@@ -17,11 +19,11 @@ use bristlecone_proto::admin::{
 };
 use bristlecone_proto::node::{ChangeConcurrencyLimit, DescribeLimits, QueueKey, meta_call};
 use bristlecone_proto::record::ConcurrencyLimit;
-use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use tokio::time::Instant;
 
-use super::super::{Result, check, errors};
+use self::page::Page;
+use super::super::{Frontend, Result, check};
 use super::create_api_key::creator;
 use super::{Admin, STATUS_TIMEOUT};
 use crate::auth::Claims;
@@ -34,6 +36,7 @@ const KEYS_DESCRIBED: u32 = 100;
 
 pub(crate) async fn set_concurrency_limit(
     admin: &Admin,
+    frontend: &Frontend,
     request: SetConcurrencyLimitRequest,
     caller: Option<Arc<Claims>>,
     deadline: Instant,
@@ -54,7 +57,7 @@ pub(crate) async fn set_concurrency_limit(
         Some(_) => return Err(reply::invalid_argument(format!("a concurrency limit must be at most {RUNNING_MAX}"))),
     }
     let set = ConcurrencyLimit { queue_max, key_default_max, key_max, ..signed(caller.as_deref(), reason)? };
-    let queue = queue_key(admin, &namespace, task_queue, workflow_type.as_deref(), caller.as_deref()).await?;
+    let queue = queue_key(frontend, &namespace, task_queue, workflow_type.as_deref())?;
     let workflow_type = workflow_type.unwrap_or_default();
     let change = ChangeConcurrencyLimit { set: Some(set), workflow_type, ..ChangeConcurrencyLimit::default() };
     Ok(SetConcurrencyLimitResponse { limit: commit(admin, queue, change, deadline).await? })
@@ -62,6 +65,7 @@ pub(crate) async fn set_concurrency_limit(
 
 pub(crate) async fn unset_concurrency_limit(
     admin: &Admin,
+    frontend: &Frontend,
     request: UnsetConcurrencyLimitRequest,
     caller: Option<Arc<Claims>>,
     deadline: Instant,
@@ -80,18 +84,18 @@ pub(crate) async fn unset_concurrency_limit(
         ..ChangeConcurrencyLimit::default()
     };
     let workflow_type = request.workflow_type.as_deref();
-    let queue = queue_key(admin, &request.namespace, request.task_queue, workflow_type, caller.as_deref()).await?;
+    let queue = queue_key(frontend, &request.namespace, request.task_queue, workflow_type)?;
     Ok(UnsetConcurrencyLimitResponse { limit: commit(admin, queue, change, deadline).await? })
 }
 
 pub(crate) async fn describe_concurrency_limit(
     admin: &Admin,
+    frontend: &Frontend,
     request: DescribeConcurrencyLimitRequest,
-    caller: Option<Arc<Claims>>,
 ) -> Result<DescribeConcurrencyLimitResponse> {
     let DescribeConcurrencyLimitRequest { namespace, task_queue, fairness_keys, workflow_type } = request;
     check_keys(fairness_keys.iter())?;
-    let queue = queue_key(admin, &namespace, task_queue, workflow_type.as_deref(), caller.as_deref()).await?;
+    let queue = queue_key(frontend, &namespace, task_queue, workflow_type.as_deref())?;
     let keys_max = if fairness_keys.is_empty() { KEYS_DESCRIBED } else { 0 };
     let workflow_types = Vec::from_iter(workflow_type);
     let request = DescribeLimits { queues: vec![queue], fairness_keys, keys_max, workflow_types };
@@ -105,22 +109,21 @@ pub(crate) async fn describe_concurrency_limit(
 
 pub(crate) async fn list_concurrency_limits(
     admin: &Admin,
+    frontend: &Frontend,
     request: ListConcurrencyLimitsRequest,
-    caller: Option<Arc<Claims>>,
 ) -> Result<ListConcurrencyLimitsResponse> {
-    let id = namespace_id(admin, &request.namespace, caller.as_deref()).await?;
+    let id = frontend.namespace(&request.namespace)?.record.id.clone();
     let view = admin.meta.view();
-    let limits = view.concurrency_limits().of_namespace(&id).filter(|(name, _)| *name != admission::QUEUE);
-    let queues = limits.map(|(name, _)| matching::LimitedQueue::new(&id, name).key()).collect();
-    let limits = view.concurrency_limits().of_workflows(&id);
+    let page = Page::after(view.concurrency_limits(), &id, &request.next_page_token)?;
+    let key = |name: &str| matching::LimitedQueue::new(&id, name).key();
+    let of_queues = DescribeLimits { queues: page.queues.into_iter().map(key).collect(), ..DescribeLimits::default() };
     let of_workflows = DescribeLimits {
-        queues: vec![matching::LimitedQueue::new(&id, admission::QUEUE).key()],
-        workflow_types: limits.iter().flat_map(|limits| limits.workflow_types.keys().cloned()).collect(),
+        queues: vec![key(admission::QUEUE)],
+        workflow_types: page.workflow_types.into_iter().map(str::to_owned).collect(),
         ..DescribeLimits::default()
     };
-    let of_queues = DescribeLimits { queues, ..DescribeLimits::default() };
     let (queues, workflows) = tokio::join!(describe(admin, of_queues), describe_workflows(admin, of_workflows));
-    Ok(ListConcurrencyLimitsResponse { queues, workflows })
+    Ok(ListConcurrencyLimitsResponse { queues, workflows, next_page_token: page.next_token.into() })
 }
 
 async fn commit(
@@ -186,45 +189,20 @@ async fn describe_workflows(admin: &Admin, mut request: DescribeLimits) -> Vec<L
 }
 
 /// Returns the key of the task queue `name`, or of the namespace's admission queue if there is a workflow type.
-async fn queue_key(
-    admin: &Admin,
-    namespace: &str,
-    name: String,
-    workflow_type: Option<&str>,
-    caller: Option<&Claims>,
-) -> Result<QueueKey> {
+fn queue_key(frontend: &Frontend, namespace: &str, name: String, workflow_type: Option<&str>) -> Result<QueueKey> {
     if let Some(workflow_type) = workflow_type {
         let max = Limits::default().id_bytes_max;
         if !name.is_empty() || workflow_type.len() > max {
             let text = format!("name either a task queue, or a workflow type of at most {max} bytes");
             return Err(reply::invalid_argument(text));
         }
-        return Ok(matching::LimitedQueue::new(&namespace_id(admin, namespace, caller).await?, admission::QUEUE).key());
+        return Ok(matching::LimitedQueue::new(&frontend.namespace(namespace)?.record.id, admission::QUEUE).key());
     }
     let name = check::task_queue(Some(&TaskQueue { name, ..TaskQueue::default() }), &Limits::default())?.name;
     if name == INTERNAL_TASK_QUEUE {
         return Err(reply::invalid_argument(format!("the internal task queue {name} cannot have a concurrency limit")));
     }
-    Ok(matching::LimitedQueue::new(&namespace_id(admin, namespace, caller).await?, &name).key())
-}
-
-/// Resolves a namespace name. An API key that was granted for an earlier namespace of that name does not find it.
-pub(super) async fn namespace_id(admin: &Admin, name: &str, caller: Option<&Claims>) -> Result<String> {
-    let granted = caller.and_then(|claims| claims.namespace_ids.get(name));
-    let look_up = || {
-        let view = admin.meta.view();
-        let entry = view.namespace(name).filter(|entry| granted.is_none_or(|granted| *granted == entry.record.id));
-        match entry.map(|entry| &entry.record).filter(|record| record.state() != NamespaceState::Deleted) {
-            Some(record) if record.state() == NamespaceState::SoftDeleted => {
-                Err(errors::namespace_in_wrong_state(record, &[NamespaceState::Registered]))
-            }
-            Some(record) => Ok(record.id.clone()),
-            None => Err(reply::namespace_not_found(name)),
-        }
-    };
-    // Limits can be inspected while the metadata has no quorum, but stale metadata must not cause a final error.
-    let caught_up = admin.meta.catch_up().await;
-    look_up().map_err(|error| caught_up.err().unwrap_or(error))
+    Ok(matching::LimitedQueue::new(&frontend.namespace(namespace)?.record.id, &name).key())
 }
 
 /// Returns a record without limits that names the caller and the reason for a change.

@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use bristlecone_engine::metadata::{NamespaceEntry, SYSTEM_NAMESPACE};
-use bristlecone_machine::reply;
 use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{DescribeUsageRequest, DescribeUsageResponse, NamespaceUsage};
 
-use super::{Admin, Result};
+use super::{Admin, Frontend, Result};
 
-pub(crate) async fn describe_usage(admin: &Admin, request: DescribeUsageRequest) -> Result<DescribeUsageResponse> {
+pub(crate) async fn describe_usage(
+    admin: &Admin,
+    frontend: &Frontend,
+    request: DescribeUsageRequest,
+) -> Result<DescribeUsageResponse> {
     let view = admin.meta.view();
     view.require(Feature::Quotas, "counting usage")?;
     let describe = |namespace: &Arc<NamespaceEntry>| {
@@ -25,7 +28,7 @@ pub(crate) async fn describe_usage(admin: &Admin, request: DescribeUsageRequest)
     };
     let mut namespaces: Vec<NamespaceUsage> = match request.namespace.as_str() {
         "" => view.namespaces().filter(|entry| entry.record.name != SYSTEM_NAMESPACE).map(describe).collect(),
-        name => vec![describe(view.namespace(name).ok_or_else(|| reply::namespace_not_found(name))?)],
+        name => vec![describe(&frontend.any_namespace(name)?)],
     };
     namespaces.sort_by(|one, other| (other.stored_bytes, &one.namespace).cmp(&(one.stored_bytes, &other.namespace)));
     Ok(DescribeUsageResponse { namespaces })

@@ -1,7 +1,5 @@
 //! `ListTaskQueues` returns a page of the task queues that have waiting tasks or recent pollers.
 
-use std::sync::Arc;
-
 use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::Message;
@@ -10,9 +8,7 @@ use bristlecone_proto::node::QueueSelection;
 use tokio::time::Instant;
 
 use super::super::{Result, errors};
-use super::Admin;
-use super::concurrency_limits::namespace_id;
-use crate::auth::Claims;
+use super::{Admin, Frontend};
 
 const PAGE_SIZE_DEFAULT: u32 = 100;
 const PAGE_SIZE_MAX: u32 = 1_000;
@@ -21,15 +17,15 @@ const SELECTION_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) async fn list_task_queues(
     admin: &Admin,
+    frontend: &Frontend,
     request: ListTaskQueuesRequest,
-    caller: Option<Arc<Claims>>,
     deadline: Instant,
 ) -> Result<ListTaskQueuesResponse> {
     let ListTaskQueuesRequest { namespace, page_size, next_page_token, name_prefix } = request;
     if name_prefix.len().max(next_page_token.len()) > SELECTION_BYTES_MAX {
         return Err(reply::invalid_argument(format!("the prefix or the token exceeds {SELECTION_BYTES_MAX} bytes")));
     }
-    let namespace_id = namespace_id(admin, &namespace, caller.as_deref()).await?;
+    let namespace_id = frontend.namespace(&namespace)?.record.id.clone();
     // A token is the next page's selection. It needs no seal, because only its position is used.
     let is_first = next_page_token.is_empty();
     let next = QueueSelection::decode(next_page_token).ok().filter(|it| is_first || it.namespace_id == namespace_id);

@@ -66,7 +66,8 @@ use bristlecone_proto::record::member::State;
 use bristlecone_storage::runtime::Clock;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Result;
+use super::{Call, Frontend, Result};
+use crate::auth::Claims;
 
 pub(crate) use archive_status::archive_status;
 pub(crate) use backup_status::backup_status;
@@ -142,6 +143,23 @@ pub struct Admin {
     migrations: bristlecone_migrate::job::Context,
     clock: Arc<dyn Clock>,
     reports: Arc<cluster_status::StatusReports>,
+}
+
+/// What a handler can take after the [`Admin`]. Its row in the table names the fields.
+pub(super) struct Arguments<'a, Q> {
+    /// Resolves the namespace of a tenant's call.
+    pub frontend: &'a Frontend,
+    pub request: Q,
+    /// When the handler must stop waiting.
+    pub deadline: Instant,
+    /// `None` if authorization is off.
+    pub claims: Option<Arc<Claims>>,
+}
+
+impl<'a, Q> Arguments<'a, Q> {
+    pub fn new(frontend: &'a Frontend, call: &Call, request: Q) -> Self {
+        Self { frontend, request, deadline: call.admin_deadline(), claims: call.claims.clone() }
+    }
 }
 
 impl Admin {

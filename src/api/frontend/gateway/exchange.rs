@@ -33,8 +33,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::layout::{self, Kind, Subject};
+use super::layout::{self, Subject};
 use super::{Passage, count, remote_id, tokens};
+use crate::frontend::rpcs::WhileMoving;
 use crate::frontend::{Result, check, entity_id, errors};
 
 /// The timeout of a poll that a cutover waits for. Temporal ends it a second earlier, and rejects one below 2 s.
@@ -123,7 +124,8 @@ impl Passage {
             });
         }
         // Boxed, so that the many polls and waits that never get here stay small.
-        let needs_confirming = !matches!(kind, Kind::Page | Kind::Transient) && (outcome.is_some() || kind.is_write());
+        let needs_confirming =
+            !matches!(kind, WhileMoving::Page | WhileMoving::Transient) && (outcome.is_some() || kind.is_write());
         if needs_confirming && !Box::pin(self.confirm(subject, counted)).await? {
             let is_imported = kind.is_poll() && Box::pin(self.is_started_here(namespace, response)).await?;
             if !is_imported {
@@ -251,7 +253,7 @@ impl Passage {
 
     /// Returns whether the attempt that Temporal started for a poll was imported as started.
     async fn is_started_here(&self, namespace: &record::Namespace, response: &[u8]) -> Result<bool> {
-        let (execution, activity_id, attempt, started) = if self.kind == Kind::ActivityPoll {
+        let (execution, activity_id, attempt, started) = if self.kind == WhileMoving::ActivityPoll {
             let task = api::PollActivityTaskQueueResponse::decode(response).unwrap_or_default();
             (task.workflow_execution, Some(task.activity_id), task.attempt, task.started_time)
         } else if self.rpc.name == "PollWorkflowTaskQueue" {

@@ -12,7 +12,7 @@ use prost::encoding::{self, WireType, encode_key, encode_varint};
 use prost_reflect::MessageDescriptor;
 
 use super::tokens::TaskToken;
-use crate::frontend::rpcs::{self, Action, Rpc, WhileHeld};
+use crate::frontend::rpcs::{self, Rpc, WhileMoving};
 
 pub const HISTORY: &str = "GetWorkflowExecutionHistory";
 pub const UPDATE: &str = "UpdateWorkflowExecution";
@@ -37,29 +37,10 @@ const DEPLOYMENT: &[&str] = &["deployment_name", "deployment_version.deployment_
 static LAYOUTS: LazyLock<HashMap<&'static str, Layout>> =
     LazyLock::new(|| rpcs::all().filter_map(|rpc| Some((rpc.name, Layout::new(rpc)?))).collect());
 
-/// What a call does, which decides the phases in which it waits, and how its response is confirmed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    Read,
-    /// Reads a further page, with a token that only Temporal understands.
-    Page,
-    /// A poll for a workflow task or a Nexus task.
-    Poll,
-    ActivityPoll,
-    /// A client changes a workflow, a schedule or a setting.
-    Write,
-    /// A worker reports on a task.
-    Report,
-    /// Starts something that a migration cannot move.
-    Unmovable,
-    /// Changes nothing that a migration moves.
-    Transient,
-}
-
 /// The fields of one RPC's messages.
 #[derive(Debug)]
 pub struct Layout {
-    kind: Kind,
+    kind: WhileMoving,
     namespace: Path,
     token: Path,
     page_token: Path,
@@ -89,33 +70,6 @@ pub struct Subject {
     pub run_ids: Vec<String>,
 }
 
-impl Kind {
-    pub fn is_poll(self) -> bool {
-        matches!(self, Self::Poll | Self::ActivityPoll)
-    }
-
-    pub fn is_write(self) -> bool {
-        matches!(self, Self::Write | Self::Report | Self::Unmovable)
-    }
-
-    /// Returns `None` for an RPC that is always served here.
-    fn of(rpc: &Rpc) -> Option<Self> {
-        Some(match rpc.name {
-            _ if matches!(rpc.action, Action::Reject(_)) => return None,
-            "RegisterNamespace" | "DeprecateNamespace" | "DeleteNamespace" | "SoftDeleteNamespace" => return None,
-            "RestoreNamespace" | "DescribeNamespaceRestore" => return None,
-            "PollWorkflowTaskQueue" | "PollNexusTaskQueue" => Self::Poll,
-            "PollActivityTaskQueue" => Self::ActivityPoll,
-            "StartBatchOperation" | "StartActivityExecution" | "StartNexusOperationExecution" => Self::Unmovable,
-            "RespondQueryTaskCompleted" | "RespondNexusTaskCompleted" | "RespondNexusTaskFailed" => Self::Transient,
-            "ResetStickyTaskQueue" | "ShutdownWorker" | "RecordWorkerHeartbeat" => Self::Transient,
-            _ if rpc.requirement.is_read() => Self::Read,
-            _ if rpc.while_held == WhileHeld::Waits => Self::Report,
-            _ => Self::Write,
-        })
-    }
-}
-
 impl Layout {
     /// Returns `None` for an RPC that is always served here.
     pub fn of(rpc: &Rpc) -> Option<&'static Self> {
@@ -123,12 +77,15 @@ impl Layout {
     }
 
     fn new(rpc: &Rpc) -> Option<Self> {
+        if rpc.while_moving == WhileMoving::Local {
+            return None;
+        }
         let service = proto_json::pool().get_service_by_name(rpc.service)?;
         let method = service.methods().find(|method| method.name() == rpc.name)?;
         let (request, response) = (method.input(), method.output());
         let field = |name: &str| Path::new(&request, &[name]);
         let layout = Self {
-            kind: Kind::of(rpc)?,
+            kind: rpc.while_moving,
             namespace: field("namespace"),
             token: field("task_token"),
             page_token: field("next_page_token"),
@@ -153,11 +110,11 @@ impl Layout {
 
     /// Returns `None` for a request with one of our page tokens, which is served here even after an export. Only the
     /// tokens for a history in its own order can be converted: Temporal's always, and ours in a long poll.
-    pub fn kind(&self, request: &[u8]) -> Option<Kind> {
+    pub fn kind(&self, request: &[u8]) -> Option<WhileMoving> {
         match self.page_token.bytes(request).first() {
             // See `tokens.rs`. The smallest key of a field is 8.
             Some(0..8) if !self.waits.is_set(request) => None,
-            Some(_) if self.waits.0.is_empty() => Some(Kind::Page),
+            Some(_) if self.waits.0.is_empty() => Some(WhileMoving::Page),
             _ => Some(self.kind),
         }
     }

@@ -1,46 +1,56 @@
-//! Declares every RPC of Temporal's API, one row each, in the two files of `table/`.
+//! Declares every call that a client can make, one row each. A call without a row is not served.
+//!
+//! `workflows.rs`, `operator.rs` and `admin.rs` have the RPCs, which take the path in `admission.rs` whether they
+//! arrive by gRPC, as JSON or from the console, and whether they run here or are forwarded to Temporal. `routes.rs` has
+//! the calls that their transport serves itself. Tests compare the rows with the descriptors of all services.
 //!
 //! # Columns
 //! | Column | Meaning |
 //! | --- | --- |
 //! | `types` | The request and response messages. |
-//! | `handler` | The module with `async fn handle(Frontend, Call, Request) -> Result<Response>`. |
+//! | `handler` | The module with `async fn handle(Frontend, Call, Request) -> Result<Response>`. For the admin service, a function and the fields of [`admin_service::Arguments`] that it takes. |
 //! | `status` | How completely the RPC is supported; see [`RpcStatus`]. |
-//! | `permission` | What the caller needs; see [`Requirement`]. It is the same as in Temporal. |
-//! | `target` | A function of [`targets`], if the request has a task token, a namespace id or ids to audit. |
-//! | `scope` | `Namespace` if the request names an existing namespace, otherwise `Cluster`. |
+//! | `moving` | How a call is routed while its namespace is being migrated; see [`WhileMoving`]. |
+//! | `permission` | What the caller needs, as in Temporal; see [`Requirement`]. `or` names a narrower role that is enough too. |
+//! | `target` | A function of [`targets`], if the request has a task token, a namespace id or nested ids to audit. |
+//! | `audit`, `ids` | Which calls are recorded (see [`Audit`]), and with which request fields. Never name a secret. |
+//! | `response` | How the memory of the response is charged; see [`ResponseCost`]. |
+//! | `request_bytes_max` | Optional: a size limit other than that of the service. |
+//! | `scope` | `Namespace` if the request names an existing namespace, `Optional` if it may, otherwise `Cluster`. |
 //! | `quota`, `priority`, `metadata`, `long_poll` | How calls are admitted; see [`Policy`]. |
 //! | `held` | Optional: how a held cluster treats a call that needs `NamespaceWrite`; see [`WhileHeld`]. |
 //!
 //! An RPC under `disabled` has no handler and returns the rejection from the named function of [`disabled`]. An RPC
-//! under `unimplemented` returns `UNIMPLEMENTED`. Both declare a permission too, which is checked first. A test checks
-//! that the table covers the whole API.
+//! under `unimplemented` returns `UNIMPLEMENTED`. Both declare a permission and an audit rule, which apply first.
 
 use bristlecone_base::memory::Priority;
 use bristlecone_base::token::Tokens;
 
 use super::{
-    Action, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, RpcStatus, Targeted, WORKFLOW_SERVICE,
-    WhileHeld, disabled, targets,
+    ADMIN_SERVICE, Action, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, ResponseCost, Rpc, RpcRequest,
+    RpcStatus, Targeted, WORKFLOW_SERVICE, WhileHeld, WhileMoving, disabled, targets,
 };
-use crate::auth::Requirement;
+use crate::auth::{Audit, Method, Requirement, Roles};
 use crate::frontend::authorization::Target;
 use crate::frontend::rates::Quota;
-use crate::frontend::{Call, Frontend, Result, encoded, errors, operator_service, workflow_service};
+use crate::frontend::{Call, Frontend, Result, admin_service, encoded, errors, operator_service, workflow_service};
 
 macro_rules! rpcs {
     (
         $service:ident in $handlers:ident {$(
             $name:ident {
                 types: $request:ident => $response:ident,
-                handler: $handler:ident, status: $status:ident $(($missing:literal))?,
-                permission: $permission:ident, $(target: $target:ident $(($field:ident))?,)?
+                handler: $handler:ident $(($($argument:ident),*))?, status: $status:ident $(($missing:literal))?,
+                moving: $moving:ident,
+                permission: $permission:ident $(or $narrow:ident)?, $(target: $target:ident $(($field:ident))?,)?
+                audit: $audit:ident, $(ids: [$($id:ident),*],)?
+                response: $cost:ident $(($reserved:expr))?, $(request_bytes_max: $bytes_max:expr,)?
                 scope: $scope:ident, quota: $quota:ident $(($level:literal))?, priority: $priority:ident,
                 metadata: $metadata:ident, long_poll: $long_poll:ident, $(held: $held:ident,)?
             }
         )*}
-        disabled { $($disabled:ident: $disabled_permission:ident, $rejection:ident;)* }
-        $(unimplemented { $($unimplemented:ident: $unimplemented_permission:ident;)* })?
+        $(disabled { $($disabled:ident: $disabled_permission:ident, $disabled_audit:ident, $rejection:ident;)* })?
+        $(unimplemented { $($missing_rpc:ident: $missing_permission:ident, $missing_audit:ident;)* })?
     ) => {
         pub(super) static RPCS: &[Rpc] = &[
             $(Rpc {
@@ -48,11 +58,16 @@ macro_rules! rpcs {
                 name: stringify!($name),
                 status: RpcStatus::$status $(($missing))?,
                 requirement: Requirement::$permission,
+                narrow_role: rpcs!(@option $(Roles::$narrow)?),
+                audit: Audit::$audit,
+                request_bytes_max: rpcs!(@option $($bytes_max)?),
+                while_moving: WhileMoving::$moving,
                 while_held: rpcs!(@held $($held)?),
                 action: Action::Handle(
                     Policy {
                         quota: Quota::$quota $(($level))?,
                         priority: Priority::$priority,
+                        response: ResponseCost::$cost $(($reserved))?,
                         metadata: MetadataAccess::$metadata,
                         long_poll: LongPoll::$long_poll,
                     },
@@ -62,22 +77,18 @@ macro_rules! rpcs {
                     }),
                 ),
             },)*
-            $(Rpc {
-                service: $service,
-                name: stringify!($disabled),
-                status: RpcStatus::Off,
-                requirement: Requirement::$disabled_permission,
-                while_held: WhileHeld::Rejected,
-                action: Action::Reject(disabled::$rejection),
-            },)*
-            $($(Rpc {
-                service: $service,
-                name: stringify!($unimplemented),
-                status: RpcStatus::Unimplemented,
-                requirement: Requirement::$unimplemented_permission,
-                while_held: WhileHeld::Rejected,
-                action: Action::Reject(errors::unimplemented),
-            },)*)?
+            $($(Rpc::rejected(
+                $service,
+                stringify!($disabled),
+                (Requirement::$disabled_permission, Audit::$disabled_audit),
+                (RpcStatus::Off, disabled::$rejection),
+            ),)*)?
+            $($(Rpc::rejected(
+                $service,
+                stringify!($missing_rpc),
+                (Requirement::$missing_permission, Audit::$missing_audit),
+                (RpcStatus::Unimplemented, errors::unimplemented),
+            ),)*)?
         ];
 
         $(impl Targeted for $request {
@@ -87,6 +98,7 @@ macro_rules! rpcs {
 
             fn target(&self, _tokens: &Tokens) -> Target<'_> {
                 let target = rpcs!(@target $(targets::$target(&(*self)$(.$field)?, _tokens))?);
+                $(let target = target.with_ids([$((stringify!($id), targets::audit_text(&self.$id))),*]);)?
                 Target { name: rpcs!(@authorized $permission self), ..target }
             }
         })*
@@ -96,14 +108,23 @@ macro_rules! rpcs {
             const RPC: &'static str = stringify!($name);
 
             fn handle(self, frontend: Frontend, call: Call) -> impl Future<Output = Result<$response>> + Send {
-                rpcs!(@handle $long_poll $handlers::$handler::handle, frontend, call, self)
+                rpcs!(@handle $long_poll $handlers::$handler $(($($argument),*))?, frontend, call, self)
             }
         })*
     };
-    (@handle Never $handler:path, $($argument:expr),*) => { $handler($($argument),*) };
-    (@handle $waits:ident $handler:path, $($argument:expr),*) => {
-        crate::frontend::long_poll::serve($($argument),*, $handler)
+    (@handle Never $module:ident::$handler:ident ($($taken:ident),*), $frontend:expr, $call:expr, $request:expr) => {
+        async move {
+            let _arguments = $module::Arguments::new(&$frontend, &$call, $request);
+            $module::$handler($frontend.admin(), $(_arguments.$taken),*).await
+        }
     };
+    (@handle Never $module:ident::$handler:ident, $($argument:expr),*) => { $module::$handler::handle($($argument),*) };
+    (@handle $waits:ident $module:ident::$handler:ident, $($argument:expr),*) => {
+        crate::frontend::long_poll::serve($($argument),*, $module::$handler::handle)
+    };
+    (@option) => { None };
+    (@option $value:expr) => { Some($value) };
+    (@namespace Optional $request:expr) => { Some($request.namespace.as_str()).filter(|name| !name.is_empty()) };
     (@namespace Namespace $request:expr) => { Some($request.namespace.as_str()) };
     (@namespace Cluster $request:expr) => { None };
     (@held) => { WhileHeld::Rejected };
@@ -116,10 +137,12 @@ macro_rules! rpcs {
     (@authorized $cluster_wide:ident $request:expr) => { None };
 }
 
+mod admin;
 mod operator;
+pub mod routes;
 mod workflows;
 
-/// Returns every RPC of the workflow service and the operator service.
+/// Returns every RPC of the workflow, operator and admin services.
 pub fn all() -> impl Iterator<Item = &'static Rpc> {
-    workflows::RPCS.iter().chain(operator::RPCS)
+    workflows::RPCS.iter().chain(operator::RPCS).chain(admin::RPCS)
 }

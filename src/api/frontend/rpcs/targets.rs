@@ -2,10 +2,14 @@
 //!
 //! The `target` column of the RPC table names one of these functions, which adds to the request's namespace field.
 
+use std::any::Any;
+
 use bristlecone_base::token::Tokens;
 use bristlecone_machine::retention;
+use bristlecone_proto::admin::{ConfigureClusterRequest, CreateJoinTokenResponse};
 use bristlecone_proto::entity::{ActivityTaskToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken};
 use bristlecone_proto::impl_message;
+use bristlecone_proto::migration::{ExportNamespaceRequest, StartMigrationRequest};
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{WorkflowIdConflictPolicy, WorkflowIdReusePolicy};
@@ -197,6 +201,38 @@ pub(super) fn updated_namespace<'a>(request: &'a UpdateNamespaceRequest, _: &Tok
     ]);
     target.audit_ids.retain(|(_, value)| !value.is_empty());
     target
+}
+
+pub(super) fn source_address<'a>(request: &'a StartMigrationRequest, _: &Tokens) -> Target<'a> {
+    Target::default().with_ids(request.source.iter().map(|source| ("temporal_address", source.address.clone())))
+}
+
+pub(super) fn target_address<'a>(request: &'a ExportNamespaceRequest, _: &Tokens) -> Target<'a> {
+    Target::default().with_ids(request.target.iter().map(|target| ("temporal_address", target.address.clone())))
+}
+
+pub(super) fn changed_settings<'a>(request: &'a ConfigureClusterRequest, _: &Tokens) -> Target<'a> {
+    let change = request.change.clone().unwrap_or_default();
+    let settings = [
+        ("replication_factor", change.replication_factor.map(|factor| factor.to_string())),
+        ("is_frozen", change.is_frozen.map(|is_frozen| is_frozen.to_string())),
+        ("preferred_region", change.preferred_region),
+        ("rebuild_after_seconds", change.rebuild_after.map(|time| time.seconds.to_string())),
+    ];
+    Target::default().with_ids(settings.into_iter().filter_map(|(name, value)| Some((name, value?))))
+}
+
+/// Returns the id of what an audited call has created, if only its response has it.
+pub(in crate::frontend) fn created_id(response: &dyn Any) -> Option<String> {
+    Some(response.downcast_ref::<CreateJoinTokenResponse>()?.info.as_ref()?.id.clone())
+}
+
+/// Formats a request field for the audit log. Anything but a string is formatted as JSON.
+pub(super) fn audit_text(field: &impl serde::Serialize) -> String {
+    match serde_json::to_value(field).unwrap_or_default() {
+        serde_json::Value::String(text) => text,
+        other => other.to_string(),
+    }
 }
 
 /// Returns the namespace that a command names, and the RPC with the same effect. Like the state machine, this goes by

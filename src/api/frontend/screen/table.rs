@@ -148,7 +148,8 @@ mod tests {
                 "{field} is listed twice"
             );
         }
-        let served = rpcs::all().filter(|rpc| matches!(rpc.status, RpcStatus::Served | RpcStatus::Partly(_)));
+        let served =
+            rpcs::all().filter(|rpc| !rpc.is_admin() && matches!(rpc.status, RpcStatus::Served | RpcStatus::Partly(_)));
         let requests = served.map(|rpc| format!("{}.{}Request", rpc.service.rsplit_once('.').unwrap().0, rpc.name));
         // Workers send these inside an `Any`.
         let packed = ["Acceptance", "Rejection", "Response"].map(|name| format!("temporal.api.update.v1.{name}"));

@@ -18,10 +18,10 @@ export function render(root, { params: { namespace }, query, signal }) {
   const body = h('div', { class: 'stack' });
   const shown = query.get('keys')?.replace(/^(all$|type:)/, '');
   const load = () => Promise.all([
-    rpc('ListConcurrencyLimits', { namespace }, { signal }),
+    listLimits(namespace, signal),
     shown !== undefined && rpc('DescribeConcurrencyLimit', { namespace, workflowType: shown }, { signal }),
   ]);
-  const view = ([{ workflows = [] }, { queue }], refresh) => [
+  const view = ([workflows, { queue }], refresh) => [
     limitsCard(namespace, workflows, refresh), queue && keysCard(namespace, queue, refresh),
   ];
   const add = button('Set a limit', {
@@ -29,6 +29,18 @@ export function render(root, { params: { namespace }, query, signal }) {
   });
   replace(root, pageHeader({ title: 'Workflow limits', actions: add }), body);
   const refresh = live(body, { load, view, ms: REFRESH_MS, signal });
+}
+
+/** Returns all limits on workflows. They come before those of task queues, so the later pages are not read. */
+async function listLimits(namespace, signal) {
+  const limits = [];
+  let nextPageToken;
+  do {
+    const page = await rpc('ListConcurrencyLimits', { namespace, nextPageToken }, { signal });
+    limits.push(...page.workflows ?? []);
+    nextPageToken = page.queues?.length ? undefined : page.nextPageToken;
+  } while (nextPageToken);
+  return limits;
 }
 
 function limitsCard(namespace, rows, refresh) {

@@ -1,0 +1,335 @@
+//! The RPCs of the admin service, which our CLI and the console call. The parent module describes the columns.
+
+use bristlecone_proto::admin::*;
+use bristlecone_proto::migration::{
+    AbortMigrationRequest, CutOverMigrationRequest, ExportNamespaceRequest, ListMigrationsRequest,
+    ListMigrationsResponse, MigrationStatus, StartMigrationRequest, VerifyMigrationRequest,
+};
+
+use super::*;
+
+rpcs! {
+    ADMIN_SERVICE in admin_service {
+        ClusterStatus {
+            types: ClusterStatusRequest => ClusterStatusResponse,
+            handler: cluster_status(request), status: Served, moving: Local,
+            permission: ClusterRead, audit: Never, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        UpgradeStatus {
+            types: UpgradeStatusRequest => UpgradeStatusResponse,
+            handler: upgrade_status(), status: Served, moving: Local,
+            permission: ClusterRead, audit: Never, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        FinalizeUpgrade {
+            types: FinalizeUpgradeRequest => FinalizeUpgradeResponse,
+            handler: finalize_upgrade(deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ResumeCluster {
+            types: ResumeClusterRequest => ResumeClusterResponse,
+            handler: resume_cluster(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [force, allow_outbound], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        HoldCluster {
+            types: HoldClusterRequest => HoldClusterResponse,
+            handler: hold_cluster(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [read_only], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        DrainNode {
+            types: DrainNodeRequest => DrainNodeResponse,
+            handler: drain_node(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [node_id], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        UndrainNode {
+            types: UndrainNodeRequest => UndrainNodeResponse,
+            handler: undrain_node(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [node_id], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        LeaveNode {
+            types: LeaveNodeRequest => LeaveNodeResponse,
+            handler: leave_node(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [node_id, force], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        RemoveNode {
+            types: RemoveNodeRequest => RemoveNodeResponse,
+            handler: remove_node(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [node_id, force, accept_data_loss], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        CreateJoinToken {
+            types: CreateJoinTokenRequest => CreateJoinTokenResponse,
+            handler: create_join_token(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [ttl_seconds], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ListJoinTokens {
+            types: ListJoinTokensRequest => ListJoinTokensResponse,
+            handler: list_join_tokens(), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        RevokeJoinToken {
+            types: RevokeJoinTokenRequest => RevokeJoinTokenResponse,
+            handler: revoke_join_token(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [id], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        DescribeCa {
+            types: DescribeCaRequest => DescribeCaResponse,
+            handler: describe_ca(), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        RotateCa {
+            types: RotateCaRequest => RotateCaResponse,
+            handler: rotate_ca(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [keep_tokens], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        SplitShard {
+            types: SplitShardRequest => SplitShardResponse,
+            handler: split_shard(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [group_id, generation], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        TransferLeader {
+            types: TransferLeaderRequest => TransferLeaderResponse,
+            handler: transfer_leader(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [group_id, node_id], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        MoveShard {
+            types: MoveShardRequest => MoveShardResponse,
+            handler: move_shard(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [group_id, source, target], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ConfigureCluster {
+            types: ConfigureClusterRequest => ConfigureClusterResponse,
+            handler: configure_cluster(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, target: changed_settings, audit: Always, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        PlanRebalance {
+            types: PlanRebalanceRequest => PlanRebalanceResponse,
+            handler: plan_rebalance(), status: Served, moving: Local,
+            permission: ClusterRead, audit: Never, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        JoinNode {
+            types: JoinNodeRequest => JoinNodeResponse,
+            handler: join_node(), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [seed], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        CreateApiKey {
+            types: CreateApiKeyRequest => CreateApiKeyResponse,
+            handler: create_api_key(request, claims, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [id, name, role, cluster_wide, namespaces], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ListApiKeys {
+            types: ListApiKeysRequest => ListApiKeysResponse,
+            handler: list_api_keys(), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        RevokeApiKey {
+            types: RevokeApiKeyRequest => RevokeApiKeyResponse,
+            handler: revoke_api_key(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [id], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        RotateTokenKey {
+            types: RotateTokenKeyRequest => RotateTokenKeyResponse,
+            handler: rotate_token_key(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [keep_seconds], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        SetEndpointCallers {
+            types: SetEndpointCallersRequest => SetEndpointCallersResponse,
+            handler: set_endpoint_callers(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [endpoint, any, namespaces], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ListEndpointCallers {
+            types: ListEndpointCallersRequest => ListEndpointCallersResponse,
+            handler: list_endpoint_callers(), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        RunBackup {
+            types: RunBackupRequest => RunBackupResponse,
+            handler: run_backup(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [destination, full], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ScheduleBackup {
+            types: ScheduleBackupRequest => ScheduleBackupResponse,
+            handler: schedule_backup(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always,
+            ids: [destination, every_seconds, continuous, keep_seconds, off, force,
+                full_every_seconds, verify_every_seconds],
+            response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        BackupStatus {
+            types: BackupStatusRequest => BackupStatusResponse,
+            handler: backup_status(), status: Served, moving: Local,
+            permission: ClusterRead, audit: Never, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        Diagnose {
+            types: DiagnoseRequest => DiagnoseResponse,
+            handler: diagnose(deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        CollectDetails {
+            types: CollectDetailsRequest => CollectDetailsResponse,
+            handler: collect_details(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [node_id], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        WhoAmI {
+            types: WhoAmIRequest => WhoAmIResponse,
+            handler: who_am_i(claims), status: Served, moving: Local,
+            permission: Authenticated, audit: Never, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        CheckReplicas {
+            types: CheckReplicasRequest => CheckReplicasResponse,
+            handler: check_replicas(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [group_id], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        CheckVisibility {
+            types: CheckVisibilityRequest => CheckVisibilityResponse,
+            handler: check_visibility(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [namespace, slot, rebuild], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ArchiveStatus {
+            types: ArchiveStatusRequest => ArchiveStatusResponse,
+            handler: archive_status(request), status: Served, moving: Local,
+            permission: ClusterRead, audit: Never, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        RelocateArchive {
+            types: RelocateArchiveRequest => RelocateArchiveResponse,
+            handler: relocate_archive(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [from_uri, to_uri, allow_empty], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        UndeleteNamespace {
+            types: UndeleteNamespaceRequest => UndeleteNamespaceResponse,
+            handler: undelete_namespace(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [namespace], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        StartMigration {
+            types: StartMigrationRequest => MigrationStatus,
+            handler: start_migration(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, target: source_address, audit: Always, ids: [namespace, rate, public_api],
+            response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ListMigrations {
+            types: ListMigrationsRequest => ListMigrationsResponse,
+            handler: list_migrations(request), status: Served, moving: Local,
+            permission: ClusterRead, audit: Never, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        VerifyMigration {
+            types: VerifyMigrationRequest => MigrationStatus,
+            handler: verify_migration(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [namespace], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        CutOverMigration {
+            types: CutOverMigrationRequest => MigrationStatus,
+            handler: cut_over_migration(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [namespace], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        AbortMigration {
+            types: AbortMigrationRequest => MigrationStatus,
+            handler: abort_migration(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [namespace, stop_forwarding], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ExportNamespace {
+            types: ExportNamespaceRequest => MigrationStatus,
+            handler: export_namespace(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, target: target_address, audit: Always, ids: [namespace, target_namespace],
+            response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        RecreateNamespace {
+            types: RecreateNamespaceRequest => RecreateNamespaceResponse,
+            handler: recreate_namespace(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [namespace, finish], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        // Its request has room for the largest batch of events.
+        RestoreEntity {
+            types: RestoreEntityRequest => RestoreEntityResponse,
+            handler: restore_entity(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [namespace, encoded_id],
+            response: Actual, request_bytes_max: 32 << 20,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        ReleaseWorkflow {
+            types: ReleaseWorkflowRequest => ReleaseWorkflowResponse,
+            handler: release_workflow(request, deadline), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [namespace, workflow_id], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        SetConcurrencyLimit {
+            types: SetConcurrencyLimitRequest => SetConcurrencyLimitResponse,
+            handler: set_concurrency_limit(frontend, request, claims, deadline), status: Served, moving: Local,
+            permission: NamespaceAdmin, audit: Always,
+            ids: [task_queue, workflow_type, queue_max, key_default_max, key_max], response: Actual,
+            scope: Namespace, quota: Execution(0), priority: Normal, metadata: Write, long_poll: Never,
+        }
+        UnsetConcurrencyLimit {
+            types: UnsetConcurrencyLimitRequest => UnsetConcurrencyLimitResponse,
+            handler: unset_concurrency_limit(frontend, request, claims, deadline), status: Served, moving: Local,
+            permission: NamespaceAdmin, audit: Always,
+            ids: [task_queue, workflow_type, queue_max, key_default_max, keys, all], response: Actual,
+            scope: Namespace, quota: Execution(0), priority: Normal, metadata: Write, long_poll: Never,
+        }
+        ListTaskQueues {
+            types: ListTaskQueuesRequest => ListTaskQueuesResponse,
+            handler: list_task_queues(frontend, request, deadline), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Reserved(1 << 20),
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Read, long_poll: Never,
+        }
+        DescribeUsage {
+            types: DescribeUsageRequest => DescribeUsageResponse,
+            handler: describe_usage(frontend, request), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Actual,
+            scope: Optional, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
+        }
+        DescribeConcurrencyLimit {
+            types: DescribeConcurrencyLimitRequest => DescribeConcurrencyLimitResponse,
+            handler: describe_concurrency_limit(frontend, request), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Actual,
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Read, long_poll: Never,
+        }
+        ListConcurrencyLimits {
+            types: ListConcurrencyLimitsRequest => ListConcurrencyLimitsResponse,
+            handler: list_concurrency_limits(frontend, request), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Reserved(512 << 10),
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Read, long_poll: Never,
+        }
+    }
+}
