@@ -136,11 +136,6 @@ pub(crate) struct SnapshotOpen {
     pub state: Option<record::GroupState>,
     #[prost(message, optional, tag = "4")]
     pub extent: Option<record::Extent>,
-    #[prost(message, repeated, tag = "5")]
-    pub files: Vec<SnapshotFileHead>,
-    /// `files` is empty, and the chunks describe their files instead. Set only if the receiver accepts a stream.
-    #[prost(bool, tag = "6")]
-    pub is_streamed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -163,10 +158,10 @@ pub(crate) struct SnapshotChunk {
     /// CRC32C of the chunk.
     #[prost(fixed32, tag = "4")]
     pub crc: u32,
-    /// The file that the chunk belongs to. Needed only in a stream.
+    /// The file that the chunk belongs to.
     #[prost(message, optional, tag = "5")]
     pub head: Option<SnapshotFileHead>,
-    /// The stream ends with this chunk's file.
+    /// The snapshot ends with this chunk's file.
     #[prost(bool, tag = "6")]
     pub is_last_file: bool,
 }
@@ -185,9 +180,6 @@ pub(crate) struct SnapshotResponse {
     /// The receiver's vote. Set only in the response to `SnapshotDone`.
     #[prost(message, optional, tag = "2")]
     pub vote: Option<record::Vote>,
-    /// The receiver understands [`SnapshotOpen::is_streamed`].
-    #[prost(bool, tag = "3")]
-    pub accepts_stream: bool,
 }
 
 /// Asks any replica to send a snapshot: an open request and the chunks. It responds after the last chunk.
@@ -199,9 +191,6 @@ pub(crate) struct SnapshotFetch {
     /// The lowest applied index that the caller can use.
     #[prost(uint64, tag = "2")]
     pub index_min: u64,
-    /// The caller understands [`SnapshotOpen::is_streamed`].
-    #[prost(bool, tag = "3")]
-    pub accepts_stream: bool,
 }
 
 /// Tells a replica that it has lost entries it had acknowledged. The response uses the same message.
@@ -214,7 +203,7 @@ pub(crate) struct Suspension {
     pub acknowledged: Option<record::LogId>,
 }
 
-/// Stands in for the heartbeats of the sleeping groups that the sender leads. Requires feature level 3.
+/// Stands in for the heartbeats of the sleeping groups that the sender leads.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Pulse {
     #[prost(message, repeated, tag = "1")]

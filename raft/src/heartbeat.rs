@@ -34,7 +34,6 @@ use crate::sleep::Pulses;
 /// The part of the ticker that a node's groups share.
 #[derive(Debug, Default)]
 pub(crate) struct Ticker {
-    allows_sleep: AtomicBool,
     /// Whether the ticker may have no heartbeats planned.
     is_resting: AtomicBool,
     requested: Notify,
@@ -117,9 +116,7 @@ pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
         let (now, open) = (Instant::now(), groups.list());
         if now >= pulse_at {
             pulse_at = next_tick(env.config.pulse_interval());
-            if ticker.allows_sleep.load(Ordering::Relaxed) {
-                pulses.send(env, &open);
-            }
+            pulses.send(env, &open);
         }
         let overdue = open.iter().filter(|group| group.update_election_timer()).count();
         let mut next = if overdue > 0 { pulse_at.min(next_tick(heartbeat / 2)) } else { pulse_at };
@@ -139,14 +136,6 @@ pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
             () = ticker.requested.notified() => {}
             () = sleep_until(next) => {}
         }
-    }
-}
-
-impl Groups {
-    /// Lets idle groups sleep, and snapshots have several chunks in flight. Every node must support both.
-    pub fn allow_sleep_and_snapshot_windows(&self) {
-        self.node.ticker.allows_sleep.store(true, Ordering::Relaxed);
-        self.node.snapshots.allows_windows.store(true, Ordering::Relaxed);
     }
 }
 

@@ -226,7 +226,7 @@ fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_raft_proto::re
 }
 
 pub(crate) fn snapshot_response(result: Result<(), String>) -> Bytes {
-    frame::response(&SnapshotResponse { rejection: result.err().unwrap_or_default(), vote: None, accepts_stream: true })
+    frame::response(&SnapshotResponse { rejection: result.err().unwrap_or_default(), vote: None })
 }
 
 pub(crate) fn decode<M: Message + Default>(body: Bytes) -> Result<M, Status> {

@@ -183,7 +183,7 @@ impl Rebuild {
     /// Asks `from` to send a snapshot, and returns it with the sender's vote.
     async fn receive(&self, group: GroupId, from: NodeId, transfer: u64) -> Result<(Files, Vote), Error> {
         let Inner { env, snapshots, .. } = &*self.inner;
-        let fetch = SnapshotFetch { transfer, index_min: self.index_min(group), accepts_stream: true };
+        let fetch = SnapshotFetch { transfer, index_min: self.index_min(group) };
         let request = frame::request(Kind::SnapshotFetch, group, &fetch);
         match env.transport.call(from, Lane::Snapshot, request, FETCH_TIMEOUT).await {
             Ok(raw) => match frame::decode_response::<SnapshotResponse>(raw) {

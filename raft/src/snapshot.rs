@@ -5,7 +5,7 @@
 //! consistent view of the store, so its rows match its applied log id. Each snapshot has its own subdirectory in the
 //! staging directory. Startup removes these subdirectories and nothing else.
 //!
-//! The receiver accepts chunks only in order, and ignores those that it already has. It installs a streamed snapshot
+//! The receiver accepts chunks only in order, and ignores those that it already has. It installs a snapshot
 //! only if it has every byte up to the end of the file that the sender marked as the last one. It abandons a
 //! transfer that would fill its disk.
 //!
@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
@@ -74,8 +74,6 @@ pub(crate) struct Snapshots {
     entropy: Arc<dyn Entropy>,
     /// Limits the number of snapshots that are sent concurrently.
     pub sends: Semaphore,
-    /// Whether every receiver accepts a chunk while it is still writing earlier ones.
-    pub allows_windows: AtomicBool,
     incoming_max: usize,
     incoming: Mutex<BTreeMap<GroupId, Incoming>>,
     /// The last transfer of each group whose installation has begun.
@@ -154,7 +152,6 @@ impl Snapshots {
             next: AtomicU64::new(0),
             entropy,
             sends: Semaphore::new(config.snapshots_max),
-            allows_windows: AtomicBool::new(false),
             incoming_max: config.snapshots_max,
             incoming: Mutex::new(BTreeMap::new()),
             installs: Mutex::new(BTreeMap::new()),
@@ -245,9 +242,6 @@ impl Snapshots {
         let state = open.state.as_ref().ok_or("no state")?;
         let applied = AppliedState::from_records(state, open.extent).ok_or("state cannot be decoded")?;
         self.require_free(group, &applied)?;
-        if open.files.len() > FILES_MAX {
-            return Err(format!("more than {FILES_MAX} files"));
-        }
         let mut incoming = self.incoming.lock();
         let now = Instant::now();
         if let Ok(repeated) = find(&mut incoming, group, open.transfer) {
@@ -262,8 +256,7 @@ impl Snapshots {
             return Err("busy with other snapshots".to_string());
         }
         let staging = self.new_staging("in", group).map_err(|error| error.to_string())?;
-        let files = open.files.iter().enumerate().map(|(number, head)| staging.file(number, head)).collect();
-        let (transfer, has_more_files) = (open.transfer, open.is_streamed);
+        let (transfer, files, has_more_files) = (open.transfer, Vec::new(), true);
         let (at, touched, writing) = ((0, 0), now, Arc::default());
         let opened = Incoming { transfer, vote, applied, files, has_more_files, at, crc: 0, staging, touched, writing };
         incoming.insert(group, opened);

@@ -1,8 +1,7 @@
 //! Sends a snapshot to a replica: an open request, then the chunks, then a done request.
 //!
 //! # Contract
-//! - The snapshot is *streamed*: each file is exported when the previous one has been sent (`snapshot_export.rs`). An
-//!   older receiver needs the list of files in advance, and so a whole export.
+//! - The snapshot is *streamed*: each file is exported when the previous one has been sent (`snapshot_export.rs`).
 //! - A distant receiver gets several chunks per round trip (`round_trip.rs`), so either side holds at most eight.
 //! - The transfer is throttled (`snapshot_throttle.rs`).
 //! - A request without a response is repeated, so the transfer resumes where a network failure interrupted it. The
@@ -11,7 +10,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bristlecone_raft_proto::record::SnapshotProgress;
@@ -29,7 +27,7 @@ use crate::frame::{
 use crate::log_store::decode_vote;
 use crate::network::Link;
 use crate::shared::AppliedState;
-use crate::snapshot::{Files, IDLE_TIMEOUT};
+use crate::snapshot::IDLE_TIMEOUT;
 use crate::snapshot_export::Export;
 use crate::snapshot_throttle::Throttle;
 use crate::transport::{Lane, TransportError};
@@ -77,10 +75,10 @@ pub(crate) async fn serve_fetch(link: &Link, log: &Log, to: NodeId, fetch: Snaps
     // If this replica leads, the receiver can then catch up without a second snapshot.
     let _kept = shared.keep_log_after(applied);
     let mut transfer = Transfer::new(link, to, fetch.transfer);
-    let source = Source::open(link, fetch.accepts_stream).await.map_err(|error| error.to_string())?;
+    let export = Export::open(link).await.map_err(|error| error.to_string())?;
     // Read the vote after the rows, so that it is at least that of the leader that committed them.
     let vote = log.state(shared.group).vote.and_then(|bytes| decode_vote(bytes).ok()).ok_or("it has no vote")?;
-    transfer.send_rows(&vote, source).await.map_err(|error| error.to_string())?;
+    transfer.send_rows(&vote, export).await.map_err(|error| error.to_string())?;
     transfer.throttle.finish();
     Ok(())
 }
@@ -94,10 +92,10 @@ async fn try_send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Error> {
     // must not occupy the permit.
     let reservation = frame::request(Kind::SnapshotOpen, group, &open_message(0, &vote, &link.shared.applied()));
     let reserved = call(link, to, reservation.clone(), link.config.snapshot_chunk_timeout).await;
-    let reserved = accepted(to, reserved)?;
+    accepted(to, reserved)?;
     let mut transfer = Transfer::new(link, to, link.snapshots.new_transfer_id());
-    let source = renewing(link, to, &reservation, Source::open(link, reserved.accepts_stream)).await?;
-    transfer.send_rows(&vote, source).await?;
+    let export = renewing(link, to, &reservation, Export::open(link)).await?;
+    transfer.send_rows(&vote, export).await?;
     let done = frame::request(Kind::SnapshotDone, group, &SnapshotDone { transfer: transfer.id });
     // The receiver verifies all files before it responds, so the timeout grows with their size.
     let wait = link.config.snapshot_install_timeout + Duration::from_secs(transfer.bytes / INSTALL_BYTES_PER_SECOND);
@@ -105,22 +103,6 @@ async fn try_send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Error> {
     let vote = response.vote.as_ref().ok_or_else(|| Error::Rejected("the response has no vote".to_string()))?;
     transfer.throttle.finish();
     Ok(types::vote_from(vote))
-}
-
-/// The rows to send.
-enum Source {
-    Stream(Export),
-    Whole(Files),
-}
-
-impl Source {
-    async fn open(link: &Link, is_streamed: bool) -> Result<Self, Error> {
-        if is_streamed {
-            Export::open(link).await.map(Self::Stream)
-        } else {
-            link.snapshots.export(&link.shared).await.map(Self::Whole)
-        }
-    }
 }
 
 /// The sender's side of one transfer.
@@ -141,25 +123,10 @@ impl<'l> Transfer<'l> {
         Self { link, to, id, throttle: Throttle::new(link), files: 0, bytes: 0 }
     }
 
-    async fn send_rows(&mut self, vote: &Vote, source: Source) -> Result<(), Error> {
-        match source {
-            Source::Stream(export) => self.send_stream(vote, export).await,
-            Source::Whole(snapshot) => {
-                let files = snapshot.files.iter().map(head).collect();
-                self.open(&SnapshotOpen { files, ..open_message(self.id, vote, &snapshot.applied) }).await?;
-                for file in &snapshot.files {
-                    self.send_file(file, false).await?;
-                }
-                Ok(())
-            }
-        }
-    }
-
-    /// A receiver that has just been downgraded takes the open request for that of a snapshot without files. It then
-    /// rejects the first chunk, so it installs nothing.
-    async fn send_stream(&mut self, vote: &Vote, mut export: Export) -> Result<(), Error> {
-        let open = SnapshotOpen { is_streamed: true, ..open_message(self.id, vote, &export.applied) };
-        let open = self.open(&open).await?;
+    async fn send_rows(&mut self, vote: &Vote, mut export: Export) -> Result<(), Error> {
+        let open =
+            frame::request(Kind::SnapshotOpen, self.link.shared.group, &open_message(self.id, vote, &export.applied));
+        self.step(open.clone(), self.link.config.snapshot_chunk_timeout).await?;
         loop {
             let began = Instant::now();
             let part = renewing(self.link, self.to, &open, export.next_part()).await?;
@@ -169,13 +136,6 @@ impl<'l> Transfer<'l> {
                 return Ok(());
             }
         }
-    }
-
-    /// Sends the open request, and returns it.
-    async fn open(&self, message: &SnapshotOpen) -> Result<Bytes, Error> {
-        let request = frame::request(Kind::SnapshotOpen, self.link.shared.group, message);
-        self.step(request.clone(), self.link.config.snapshot_chunk_timeout).await?;
-        Ok(request)
     }
 
     async fn send_file(&mut self, file: &SnapshotFile, is_last_file: bool) -> Result<(), Error> {
@@ -207,8 +167,7 @@ impl<'l> Transfer<'l> {
 
     /// Returns how many chunks may be in flight.
     fn window(&self) -> usize {
-        let is_allowed = self.link.snapshots.allows_windows.load(Ordering::Relaxed);
-        if is_allowed { self.link.transport.round_trip(self.to).snapshot_window() } else { 1 }
+        self.link.transport.round_trip(self.to).snapshot_window()
     }
 
     /// Sends chunks all at once, and returns how long that took. From the first that gets no response, they are sent
@@ -283,7 +242,7 @@ async fn read(link: &Link, file: Arc<dyn VfsFile>, offset: u64, len: u64) -> Res
 
 fn open_message(transfer: u64, vote: &Vote, applied: &AppliedState) -> SnapshotOpen {
     let (vote, state) = (Some(types::vote_to(vote)), Some(applied.to_record()));
-    SnapshotOpen { transfer, vote, state, extent: applied.extent, ..SnapshotOpen::default() }
+    SnapshotOpen { transfer, vote, state, extent: applied.extent }
 }
 
 fn head(file: &SnapshotFile) -> SnapshotFileHead {

@@ -97,7 +97,25 @@ impl Cluster {
         Self::with_config(seed, nodes, config).await
     }
 
+    /// Starts nodes whose groups never sleep, so that a test can count on their heartbeats.
     pub async fn with_config(seed: u64, nodes: NodeId, config: RaftConfig) -> Self {
+        Self::launch(seed, nodes, RaftConfig { sleep_after: Duration::MAX, ..config }).await
+    }
+
+    /// Starts nodes whose idle groups sleep.
+    pub async fn with_sleep(seed: u64, nodes: NodeId) -> Self {
+        let config = RaftConfig { staging_dir: PathBuf::from("/data/snapshots"), ..RaftConfig::default() };
+        Self::launch(seed, nodes, config).await
+    }
+
+    /// Like [`Cluster::of_three`], but the group sleeps when it is idle.
+    pub async fn of_three_with_sleep(seed: u64) -> Self {
+        let cluster = Self::with_sleep(seed, 3).await;
+        cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
+        cluster
+    }
+
+    async fn launch(seed: u64, nodes: NodeId, config: RaftConfig) -> Self {
         let network = Network::new(seed);
         let mut cluster = Self { network, nodes: BTreeMap::new(), config, recorder: Arc::default(), seed };
         for id in 1..=nodes {

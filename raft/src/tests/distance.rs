@@ -5,7 +5,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::Cluster;
-use super::sleep::allow_sleep;
 
 const MILLI: Duration = Duration::from_millis(1);
 const ROUND_TRIP: Duration = Duration::from_millis(80);
@@ -57,8 +56,7 @@ async fn the_near_follower_serves_the_commits() {
 
 /// Returns a group with each member in a region of its own. A message is up to `jitter_ms` late.
 async fn across_regions(seed: u64, jitter_ms: u64) -> Cluster {
-    let cluster = Cluster::of_three(seed).await;
-    allow_sleep(&cluster);
+    let cluster = Cluster::of_three_with_sleep(seed).await;
     // Let the first election end, so that the tests begin with a stable leader.
     cluster.lead(1).await;
     for (one, other) in [(1, 2), (1, 3), (2, 3)] {

@@ -14,7 +14,6 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::frame::{self, SnapshotResponse};
 use crate::{Groups, Lane, NodeId, RoundTrip, Transport, TransportError};
 
 #[derive(Clone)]
@@ -36,7 +35,6 @@ struct Inner {
     distances: BTreeMap<(NodeId, NodeId), Duration>,
     pipes: BTreeMap<(NodeId, NodeId, Lane), mpsc::UnboundedSender<Frame>>,
     calls: BTreeMap<Lane, u64>,
-    hides_stream_support: bool,
 }
 
 struct Frame {
@@ -57,7 +55,6 @@ impl Network {
             distances: BTreeMap::new(),
             pipes: BTreeMap::new(),
             calls: BTreeMap::new(),
-            hides_stream_support: false,
         };
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
@@ -105,11 +102,6 @@ impl Network {
     /// Sets the round trip between two nodes, which both then know.
     pub fn set_distance(&self, one: NodeId, other: NodeId, round_trip: Duration) {
         self.inner.lock().distances.extend([((one, other), round_trip), ((other, one), round_trip)]);
-    }
-
-    /// Makes every node respond to snapshot requests like a version that cannot receive a stream.
-    pub fn hide_stream_support(&self) {
-        self.inner.lock().hides_stream_support = true;
     }
 
     /// Returns the number of calls made on a lane.
@@ -161,13 +153,7 @@ async fn deliver(network: Network, from: NodeId, to: NodeId, lane: Lane, mut fra
         let response = groups.handle(from, lane, frame.payload);
         let network = network.clone();
         tokio::spawn(async move {
-            let mut response = response.await;
-            if lane == Lane::Snapshot
-                && network.inner.lock().hides_stream_support
-                && let Ok(decoded) = frame::decode_response::<SnapshotResponse>(response.clone())
-            {
-                response = frame::response(&SnapshotResponse { accepts_stream: false, ..decoded });
-            }
+            let response = response.await;
             let extra = network.inner.lock().response_delays.get(&to).copied().unwrap_or_default();
             sleep(network.delay() + network.distance(to, from) / 2 + extra).await;
             if network.passes(to, from) {

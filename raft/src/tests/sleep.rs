@@ -12,11 +12,10 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
 async fn sleeping_groups_share_one_pulse_per_peer_and_run_no_timers() {
-    let cluster = Cluster::new(101, 3).await;
+    let cluster = Cluster::with_sleep(101, 3).await;
     for group in 1..=20_u32 {
         cluster.create(group.into(), extent(group * 10, group * 10 + 10), &[1, 2, 3]).await;
     }
-    allow_sleep(&cluster);
     let all = || (1..=20).flat_map(|group| cluster.replicas(group));
     cluster.until("all groups to sleep", |_| all().filter(Group::is_asleep).count() == 20).await;
     sleep(SECOND).await;
@@ -181,17 +180,9 @@ async fn a_replica_that_missed_its_removal_neither_wakes_nor_deposes_the_leader(
     assert_eq!(shard.group.status().term, term);
 }
 
-/// Lets the groups of all nodes sleep.
-pub(super) fn allow_sleep(cluster: &Cluster) {
-    for node in cluster.nodes.keys() {
-        cluster.groups(*node).allow_sleep_and_snapshot_windows();
-    }
-}
-
 /// Returns a group that has slept for longer than its lease, and its members, starting with the leader.
 async fn asleep(seed: u64) -> (Cluster, Driver, [NodeId; 3]) {
-    let cluster = Cluster::of_three(seed).await;
-    allow_sleep(&cluster);
+    let cluster = Cluster::of_three_with_sleep(seed).await;
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
     cluster.until("sleep", |_| shard.group.is_asleep()).await;

@@ -58,10 +58,10 @@ fn installs_of(cluster: &Cluster, group: GroupId) -> usize {
     cluster.installs().iter().filter(|(installed, _)| *installed == group).count()
 }
 
-/// Returns the request that opens transfer 7 of group 1 as a stream.
+/// Returns the request that opens transfer 7 of group 1.
 fn stream_open(cluster: &Cluster) -> SnapshotOpen {
     let (vote, state) = (Some(Default::default()), Some(cluster.group(1, 1).inner.shared.applied().to_record()));
-    SnapshotOpen { transfer: 7, vote, state, is_streamed: true, ..SnapshotOpen::default() }
+    SnapshotOpen { transfer: 7, vote, state, extent: None }
 }
 
 /// Delivers a file of one chunk to that transfer.
@@ -184,19 +184,17 @@ async fn transfer_resumes_after_lost_requests_and_lost_responses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn distant_receiver_gets_several_chunks_per_round_trip_once_that_is_allowed() {
+async fn distant_receiver_gets_several_chunks_per_round_trip() {
     let (chunks, round_trip) = (144, Duration::from_millis(80));
-    for is_allowed in [false, true] {
-        let (cluster, began) = (distant_learner(is_allowed).await, Instant::now());
-        cluster.until("the installation", |cluster| installs_of(cluster, 1) == 1).await;
-        assert_eq!(began.elapsed() < round_trip * chunks / 3, is_allowed, "{:?}", began.elapsed());
-        cluster.converge(1).await;
-    }
+    let (cluster, began) = (distant_learner().await, Instant::now());
+    cluster.until("the installation", |cluster| installs_of(cluster, 1) == 1).await;
+    assert!(began.elapsed() < round_trip * chunks / 3, "{:?}", began.elapsed());
+    cluster.converge(1).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn transfer_resumes_after_a_loss_within_a_window() {
-    let cluster = distant_learner(true).await;
+    let cluster = distant_learner().await;
     cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 30).await;
     let transfer = staged(&cluster, 4);
     cluster.network.isolate(4, &[1, 2, 3]);
@@ -210,13 +208,10 @@ async fn transfer_resumes_after_a_loss_within_a_window() {
 }
 
 /// Returns a cluster that has just begun to send a snapshot to node 4, which is 80 ms away.
-async fn distant_learner(allows_windows: bool) -> Cluster {
+async fn distant_learner() -> Cluster {
     let cluster = loaded(49, 4, 20).await;
     for node in 1..=3 {
         cluster.network.set_distance(node, 4, Duration::from_millis(80));
-        if allows_windows {
-            cluster.groups(node).allow_sleep_and_snapshot_windows();
-        }
     }
     cluster.groups(4).create_empty(1).await.expect("created");
     cluster.lead(1).await.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
@@ -281,22 +276,6 @@ async fn transfer_pauses_only_while_the_group_is_busy_and_the_log_is_short() {
     assert_eq!(link.shared.catch_up_bytes(), (1 << 30) + 1);
     sleep(took * 5).await;
     assert_eq!(link.shared.catch_up_bytes(), 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn older_receiver_gets_a_whole_snapshot() {
-    let cluster = loaded(50, 4, 5).await;
-    let shard = cluster.lead(1).await;
-    cluster.network.hide_stream_support();
-    cluster.groups(4).create_empty(1).await.expect("created");
-    cluster.network.set_loss_and_delay(0, 20);
-    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
-    cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 5).await;
-    let leader = shard.group.status().leader;
-    let exported = Path::new("/data/snapshots").join(&staged(&cluster, leader)[0]);
-    assert!(cluster.node(leader).vfs.list(&exported).expect("a directory").len() > 1);
-    cluster.converge(1).await;
-    cluster.assert_healthy();
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,6 @@ use futures::FutureExt;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{extent, put};
-use super::sleep::allow_sleep;
 use super::{Cluster, Driver};
 use crate::log_store::decode_vote;
 use crate::{Applied, Decision, GroupId, NodeId, ProposeError, RaftConfig, Replay, Split};
@@ -326,8 +325,7 @@ async fn a_split_waits_for_the_gate_and_a_cut_that_includes_it_lacks_the_slots_o
 
 #[tokio::test(start_paused = true)]
 async fn a_sleeping_group_splits_at_once_and_both_halves_sleep() {
-    let cluster = Cluster::of_three(219).await;
-    allow_sleep(&cluster);
+    let cluster = Cluster::of_three_with_sleep(219).await;
     let shard = cluster.lead(1).await;
     cluster.until("sleep", |_| shard.group.is_asleep()).await;
     sleep(Duration::from_secs(2)).await;
