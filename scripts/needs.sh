@@ -6,8 +6,6 @@
 
 # The newer release of Temporal, with which the long tier compares too.
 temporal_server=v1.32.1
-# The version from which the rolling upgrade test starts. It must have a lower feature level than this one.
-previous_commit=90074b20838af8633578c79372d94751c04ecfda
 
 # need_program PROGRAM [PACKAGE…]: installs the Debian packages, by default that of the same name, if it is missing.
 need_program() {
@@ -107,22 +105,6 @@ need_rust_sdk() { cargo test --locked --no-run --manifest-path "$rust_sdk_manife
 need_release_build() {
   export BRISTLECONE_RELEASE_BIN=${BRISTLECONE_RELEASE_BIN:-$(server_path release)}
   [ "$BRISTLECONE_RELEASE_BIN" != "$(server_path release)" ] || (build_release --bin bristlecone)
-}
-
-# Builds the previous version, once, and exports its path as BRISTLECONE_PREVIOUS_BIN, unless that is set already.
-need_previous_version() {
-  [ -z "${BRISTLECONE_PREVIOUS_BIN:-}" ] || return 0
-  local dir=$tools/previous-$previous_commit
-  if [ ! -x "$dir/bristlecone" ]; then
-    git -C "$root" cat-file -e "$previous_commit" 2>/dev/null || return
-    say "building the previous version (about five minutes on two cores)"
-    need_build_tools
-    rm -rf "$dir" && mkdir -p "$dir/source" && git -C "$root" archive "$previous_commit" | tar -x -C "$dir/source" &&
-      (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --package bristlecone --bin bristlecone \
-        --config=profile.dev.{opt-level=0,build-override.opt-level=0,debug-assertions=false,incremental=false}) &&
-      mv "$dir/target/debug/bristlecone" "$dir/bristlecone" && rm -rf "$dir/source" "$dir/target" || return
-  fi
-  export BRISTLECONE_PREVIOUS_BIN=$dir/bristlecone
 }
 
 # Builds the server of Temporal's newer release and its schema tool, once, and exports the server's path as

@@ -34,8 +34,6 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          # The upgrade test builds an earlier commit.
-          fetch-depth: 0
       - uses: actions/setup-go@v5
         with:
           go-version-file: cluster-tests/sdk/go/go.mod

@@ -26,7 +26,7 @@ def procedure(heading):
 
 def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release):
     orders = {"name": "orders", "retention": "7d", "searchAttributes": {"CustomerId": "Keyword"}}
-    notes = release.deploy({"extraArgs": ["--feature-level-max=1"], "namespaces": [orders]}).split("NOTES:")[1]
+    notes = release.deploy({"namespaces": [orders]}).split("NOTES:")[1]
     zones = {node["name"]: node["zone"] for node in release.wait_until_healthy(3)["nodes"]}
     assert zones == {name: pod["spec"]["nodeName"].replace("node", "zone") for name, pod in release.pods.items()}
     # The Service gets its backends a moment after the pods become ready.
@@ -41,8 +41,9 @@ def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release)
     with Load(release.address, release.ca(), release.admin_key()) as load:
         upgrade, finalize = procedure("Upgrade")
         with release.keeping_a_quorum():
-            # Without the flag, the same binary acts as a newer version.
-            release.shell("VERSION=next\n" + upgrade.replace("--set ", "--set-json 'extraArgs=[]' --set "))
+            # With the flag, the same binary acts as a newer version.
+            newer = "--set 'extraArgs={--test-feature-level}' --set "
+            release.shell("VERSION=next\n" + upgrade.replace("--set ", newer))
             release.wait_until_healthy(3)
         assert release.exits() == [("bristlecone-2", 0), ("bristlecone-1", 0), ("bristlecone-0", 0)]
         assert release.cli("cluster", "upgrade", "status")["state"] == "ready"

@@ -69,8 +69,6 @@ pub struct Node {
     data_dir: PathBuf,
     disk: Option<Disk>,
     start_mode: StartMode,
-    /// The server binary for the next start, if it is not [`server_binary`].
-    pub binary: Option<PathBuf>,
     /// Additional command-line flags.
     pub flags: Vec<String>,
     /// Additional environment variables.
@@ -92,7 +90,6 @@ impl Node {
             data_dir,
             disk: None,
             start_mode,
-            binary: None,
             flags: Vec::new(),
             environment: Vec::new(),
             open_files: None,
@@ -182,7 +179,7 @@ impl Node {
 
     /// Returns the command that [`Node::start`] runs.
     pub fn command(&self) -> Command {
-        let binary = self.binary.clone().unwrap_or_else(server_binary);
+        let binary = server_binary();
         let mut command = match &self.location.namespace {
             None => Command::new(binary),
             Some(namespace) => {
@@ -207,9 +204,7 @@ impl Node {
             "--internal-listen",
             &self.location.internal,
         ]);
-        if self.binary.is_none() {
-            command.arg(format!("--http-port={}", self.http_port));
-        }
+        command.arg(format!("--http-port={}", self.http_port));
         match &self.start_mode {
             StartMode::Bootstrap => drop(command.arg("--bootstrap")),
             StartMode::Join { seeds } => drop(command.args(["--join", &seeds.join(",")])),

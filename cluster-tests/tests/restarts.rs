@@ -2,18 +2,15 @@
 //!
 //! The two load programs check their own workflows and every gRPC attempt, and exit with an error if one failed.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::balancer::Balancer;
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::program::Program;
-use bristlecone_cluster_tests::{Cluster, needs, until};
-use bristlecone_proto::FEATURE_LEVEL_MAX;
+use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_proto::{FEATURE_LEVEL_MAX as OLD, FEATURE_LEVEL_TEST as NEW};
 use bristlecone_tier::tier;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -22,89 +19,58 @@ const QUEUES: [&str; 2] = ["restarts-go", "restarts-python"];
 
 #[tier(ci, in_memory, slow, needs(go_sdk, haproxy, python_sdk))]
 async fn rolling_restarts_behind_haproxy() {
-    let binary = server_binary();
-    let mut deployment = Deployment::start("restarts", &binary).await;
+    let mut deployment = Deployment::start("restarts").await;
     let rounds = if is_full() { 20 } else { 2 };
     for _ in 0..rounds {
         for number in deployment.cluster.numbers() {
-            deployment.restart(number, &binary).await;
+            deployment.restart(number, OLD).await;
         }
         deployment.wait_progress().await;
     }
     deployment.finish().await;
 }
 
-/// Upgrades from the previous version, rolls back, upgrades again and finalizes.
-#[tier(long, in_memory, slow, no_rotation, needs(go_sdk, haproxy, previous_version, python_sdk))]
+/// Upgrades to the test-only feature level, rolls back, upgrades again and finalizes.
+#[tier(long, in_memory, slow, no_rotation, needs(go_sdk, haproxy, python_sdk))]
 async fn rolling_upgrade_behind_haproxy() {
-    let (old, new) = (previous_binary(), server_binary());
-    let mut deployment = Deployment::start("upgrade", &old).await;
-    for binary in [&new, &old, &new] {
+    let mut deployment = Deployment::start("upgrade").await;
+    for level in [NEW, OLD, NEW] {
         for number in deployment.cluster.numbers() {
-            deployment.restart(number, binary).await;
+            deployment.restart(number, level).await;
             deployment.wait_progress().await;
             // Node 2 runs the new version in both cases. In the second, node 1 has reported that version before.
-            if binary == &new && number == 2 {
-                wait_finalize(&deployment.cluster, "(n3) supports feature levels").await;
-            } else if binary == &old && number == 1 {
-                wait_finalize(&deployment.cluster, "(n1) supports feature levels").await;
+            if level == NEW && number == 2 {
+                wait_finalize(&deployment.cluster, "(n3) supports only feature level").await;
+            } else if level == OLD && number == 1 {
+                wait_finalize(&deployment.cluster, "(n1) supports only feature level").await;
             }
         }
     }
     until("the members' records", TIMEOUT, || async {
         let members = deployment.cluster.status().await?.members;
-        ensure!(members.iter().all(|member| member.feature_level_max == FEATURE_LEVEL_MAX), "{members:?}");
+        ensure!(members.iter().all(|member| member.feature_level_max == NEW), "{members:?}");
         Ok(())
     })
     .await;
-    wait_finalize(&deployment.cluster, &format!("already at feature level {FEATURE_LEVEL_MAX}")).await;
+    wait_finalize(&deployment.cluster, &format!("already at feature level {NEW}")).await;
     deployment.wait_progress().await;
 
     assert!(deployment.cluster.node(3).stop().await.success());
-    assert_refused(&mut deployment.cluster, 3, &old, "use a newer version").await;
-    deployment.restart(3, &new).await;
+    assert_refused(&mut deployment.cluster, 3, "use a newer version").await;
+    deployment.restart(3, NEW).await;
     deployment.wait_progress().await;
     let mut cluster = deployment.finish().await;
     cluster.assert_equal_replicas().await;
 
     cluster.start_all();
     cluster.replace(3);
-    assert_refused(&mut cluster, 3, &old, "the joining node supports feature levels").await;
+    assert_refused(&mut cluster, 3, "the joining node supports only feature level").await;
 }
 
-#[tier(long, no_rotation, needs(previous_version))]
-async fn upgrade_by_restoring_a_backup_of_the_previous_version() {
-    let mut source = Cluster::unstarted("previous-backup", 1);
-    source.node(1).binary = Some(previous_binary());
-    source.start_all();
-    source.wait_healthy().await;
-    let dir = source.node(1).dir.join("backups");
-    std::fs::create_dir(&dir).expect("writable");
-    let backups = Backups { uri: format!("file://{}", dir.display()), key_file: None, environment: Vec::new() };
-    let (api, mut runs) = (Api::new(&source.addresses()), Vec::new());
-    for part in ["base", "log"] {
-        for id in (0..20).map(|number| format!("{part}-{number}")) {
-            let run_id = api.start(&id, "W", "backlog", &id, &id).await.expect("started");
-            runs.push((api.history(&id, &run_id).await.expect("a history"), id, run_id));
-        }
-        backups.run(&source, &[]).await;
-    }
-    source.kill_all();
-    backups.verify_all();
-
-    let mut cluster = Cluster::restored("previous-backup-restored", 3, &["--from", &backups.uri]).await;
-    cluster.resume().await;
-    let api = Api::new(&cluster.addresses());
-    for (history, id, run_id) in &runs {
-        assert_eq!(&api.history(id, run_id).await.expect("a history"), history);
-    }
-    api.start("after", "W", "backlog", &(), "after").await.expect("started");
-    assert_eq!(api.count("ExecutionStatus = 'Running'").await.expect("counted"), 41);
-    cluster.assert_equal_replicas().await;
-}
-
-fn previous_binary() -> PathBuf {
-    needs::path("previous_version", "BRISTLECONE_PREVIOUS_BIN")
+/// Selects the version for the node's next start, by its highest feature level.
+fn install(node: &mut Node, level: u32) {
+    node.flags.retain(|flag| flag != "--test-feature-level");
+    node.flags.extend((level == NEW).then(|| "--test-feature-level".to_owned()));
 }
 
 /// Three nodes behind HAProxy, under load.
@@ -118,11 +84,10 @@ struct Deployment {
 }
 
 impl Deployment {
-    async fn start(name: &str, binary: &Path) -> Self {
+    async fn start(name: &str) -> Self {
         let mut cluster = Cluster::unstarted(name, 3);
         let balancer = Balancer::start(&mut cluster);
         for number in cluster.numbers() {
-            cluster.node(number).binary = Some(binary.to_path_buf());
             cluster.node(number).flags.push("--set=frontend.keepAliveMaxConnectionAge=4s".to_owned());
         }
         cluster.start_all();
@@ -140,14 +105,14 @@ impl Deployment {
         deployment
     }
 
-    /// Stops a node if it is running, starts it with `binary`, and waits until it is ready.
-    async fn restart(&mut self, number: usize, binary: &Path) {
+    /// Stops a node if it is running, starts the version whose highest level is `level`, and waits until it is ready.
+    async fn restart(&mut self, number: usize, level: u32) {
         let node = self.cluster.node(number);
         if node.pid().is_some() {
             let status = node.stop().await;
             assert!(status.success(), "node {number} exited with {status}");
         }
-        node.binary = Some(binary.to_path_buf());
+        install(node, level);
         node.start().expect("spawn the server");
         self.balancer.wait_ready(number).await;
     }
@@ -195,10 +160,10 @@ async fn wait_finalize(cluster: &Cluster, expected: &str) {
     .await;
 }
 
-/// Starts a stopped node with `binary`, which must exit with `message`.
-async fn assert_refused(cluster: &mut Cluster, number: usize, binary: &Path, message: &str) {
+/// Starts a stopped node with the old version, which must exit with `message`.
+async fn assert_refused(cluster: &mut Cluster, number: usize, message: &str) {
     let node = cluster.node(number);
-    node.binary = Some(binary.to_path_buf());
+    install(node, OLD);
     node.start().expect("spawn the server");
     let status = node.wait_for_exit(TIMEOUT).await;
     let log = node.log();

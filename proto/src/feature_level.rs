@@ -2,75 +2,30 @@
 
 use std::fmt;
 
-/// The lowest feature level at which this binary can run.
-pub const FEATURE_LEVEL_MIN: u32 = 1;
-/// The highest feature level that this binary understands. A new cluster starts at this level.
+/// The lowest feature level at which this binary can run, the *baseline*. Data below it is refused.
+///
+/// An upgrade rewrites nothing, so a cluster that has reached the baseline may still hold data from below it.
+pub const FEATURE_LEVEL_MIN: u32 = 3;
+/// The highest feature level of this binary. A new cluster starts at this level.
 pub const FEATURE_LEVEL_MAX: u32 = 3;
+/// The level with which tests stand in for the next version. A node supports it only with `--test-feature-level`.
+pub const FEATURE_LEVEL_TEST: u32 = FEATURE_LEVEL_MAX + 1;
+
+const _: () =
+    assert!(FEATURE_LEVEL_MAX % 2 == 1, "real levels are odd, so that none reuses the number of a test level");
 
 /// A format change that older binaries do not understand. It may be used only once the cluster has reached its level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Feature {
-    /// The actual voters of each shard, and its move in progress, in the metadata.
-    ReplicaMoves,
-    /// Intervals for verification and full backups, the writers of log segments, and a restore point on shutdown.
-    BackupVerification,
-    /// A hold on a running cluster, and the permission for a clone to make outbound calls.
-    OperatorHold,
-    /// Archiving runs again after their archive was lost or moved.
-    Rearchival,
-    /// Asking a node which workflow tasks it received before a connection failed.
-    DeliveryChecks,
-    /// Narrow roles and the last use of API keys, the callers of Nexus endpoints, the rotation of the token key, and
-    /// join tokens whose secrets are not in the metadata.
-    LeastPrivilege,
-    /// Counters of the bytes that each namespace stores, and the reports from which nodes enforce quotas.
-    Quotas,
-    /// Splitting a shard, and responses and reports that name the slots which they cover.
-    Splits,
-    /// The cluster's placement settings, moves that an operator requested, and rebuilding a silent node's replicas.
-    Placement,
-    /// Idle Raft groups that send no heartbeats, and snapshots with several chunks in flight.
-    SleepingGroups,
-    /// Batches of claims, digests instead of repeated offers, and the rule that assigns brokers to nodes.
-    BrokerScaling,
-    /// The fields that Temporal's API gained up to version 1.64.6, in stored rows and in calls between nodes.
-    Api164,
-    /// Resets that copy a history in several entries, and payloads and histories above Temporal's default limits.
-    LargeRuns,
-    /// Listing a namespace's task queues.
-    TaskQueueList,
-    /// A retention period for each way in which a run can close.
-    RetentionByOutcome,
-    /// Limits on running workflows, and the runs that wait for them.
-    WorkflowLimits,
-    /// Finding the runs that are stuck, by cause.
-    StuckRuns,
-    /// Moving a namespace from or to Temporal, and importing runs.
-    Migration,
+    /// The field `is_test_format` of an entity's record, which only tests of upgrades read.
+    TestOnly,
 }
 
 impl Feature {
     /// Returns the feature level that introduced this feature.
     pub const fn level(self) -> u32 {
         match self {
-            Self::ReplicaMoves
-            | Self::BackupVerification
-            | Self::OperatorHold
-            | Self::Rearchival
-            | Self::DeliveryChecks
-            | Self::LeastPrivilege
-            | Self::Quotas => 2,
-            Self::Splits
-            | Self::Placement
-            | Self::SleepingGroups
-            | Self::BrokerScaling
-            | Self::Api164
-            | Self::LargeRuns
-            | Self::TaskQueueList
-            | Self::RetentionByOutcome
-            | Self::WorkflowLimits
-            | Self::StuckRuns
-            | Self::Migration => 3,
+            Self::TestOnly => FEATURE_LEVEL_TEST,
         }
     }
 }
@@ -87,6 +42,14 @@ pub struct FeatureLevels {
 impl FeatureLevels {
     /// The levels that this binary supports, unless it is capped.
     pub const SUPPORTED: Self = Self { min: FEATURE_LEVEL_MIN, max: FEATURE_LEVEL_MAX };
+    /// The levels of a node that runs with `--test-feature-level`.
+    pub const WITH_TEST_LEVEL: Self = Self { min: FEATURE_LEVEL_MIN, max: FEATURE_LEVEL_TEST };
+
+    /// Returns the range against which code without a node's settings checks stored data of `level`. Such code may read
+    /// data of the test-only level, because it raises no level.
+    pub const fn for_reading(level: u32) -> Self {
+        if level == FEATURE_LEVEL_TEST { Self::WITH_TEST_LEVEL } else { Self::SUPPORTED }
+    }
 
     /// Returns whether `level` is in the range.
     pub const fn contains(self, level: u32) -> bool {
@@ -98,7 +61,11 @@ impl FeatureLevels {
         if level > self.max {
             format!("use a newer version that supports level {level}, without a lower --feature-level-max")
         } else {
-            format!("first finalize an upgrade to a version that supports both level {level} and level {}", self.min)
+            format!(
+                "first upgrade the cluster to a version that supports both level {level} and level {}, and run \
+                 `bristlecone cluster upgrade finalize`",
+                self.min
+            )
         }
     }
 }

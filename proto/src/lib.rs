@@ -24,7 +24,7 @@ mod secret;
 pub use bristlecone_raft_proto::record as raft;
 pub use bristlecone_temporal_proto::{API_DESCRIPTORS, google, temporal};
 pub use entity_id::EntityKind;
-pub use feature_level::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, Feature, FeatureLevels};
+pub use feature_level::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, FEATURE_LEVEL_TEST, Feature, FeatureLevels};
 pub use message::{DecodeError, Message, Name, Reader, Source, encode_history};
 pub use own::bristlecone::{
     admin::v1 as admin, archive::v1 as archive, backup::v1 as backup, diagnostics::v1 as diagnostics,

@@ -21,7 +21,7 @@ pub fn mark_if_discarded(record: &mut Record, latest: &Restore) {
     let closed = visibility.close_time.as_ref().map_or(0, nanos).saturating_sub(visibility.close_time_offset);
     let newest_first = std::iter::once(latest).chain(latest.earlier.iter().rev());
     let discarding = newest_first.take_while(|restore| restore.timeline != record.timeline).find_map(|restore| {
-        // Earlier versions record no timeline, so what closed after the resume counts as the restored cluster's own.
+        // Records from below the baseline feature level have no timeline, so the time of the resume decides too.
         let (point, resumed) = (restore.point_time?, restore.resumed.as_ref().map_or(i64::MAX, nanos));
         (nanos(&point) + POINT_PRECISION_NANOS..resumed).contains(&closed).then_some(point)
     });

@@ -1,6 +1,7 @@
 //! Errors of backups, grouped by what the caller can do about them.
 
 use bristlecone_objects::{self as objects, frame};
+use bristlecone_proto::FEATURE_LEVEL_MIN;
 
 /// An error from writing or reading a backup. `object` is a key relative to the store's URI.
 #[derive(Debug, thiserror::Error)]
@@ -35,6 +36,17 @@ pub enum Error {
         object: String,
         /// The part that this version does not understand.
         reason: String,
+    },
+    /// A restore point is below the baseline feature level.
+    #[error(
+        "{object} is at feature level {level}, but this version supports no level below {FEATURE_LEVEL_MIN}: restore \
+         it with a version that supports level {level}, upgrade that cluster, and take a new backup"
+    )]
+    TooOld {
+        /// The restore point.
+        object: String,
+        /// Its feature level.
+        level: u32,
     },
     /// No cluster or point matches the request. The message says what exists.
     #[error("{0}")]

@@ -22,6 +22,7 @@ impl Repository {
     /// Runs `read` under a lease on `point` and all later points.
     ///
     /// # Errors
+    /// [`Error::TooOld`] if the point is below the baseline feature level, without running `read`.
     /// [`Error::NoMatch`] if the result `has_failed`, and the point was pruned all the same.
     pub async fn with_lease<T>(
         &self,
@@ -29,6 +30,10 @@ impl Repository {
         read: impl Future<Output = T>,
         has_failed: impl FnOnce(&T) -> bool,
     ) -> Result<T, Error> {
+        // A refused backup must stay untouched. Other errors are left to `read`.
+        if let Ok(Err(refusal @ Error::TooOld { .. })) = timeout(CALL_TIMEOUT, self.read_point(point)).await {
+            return Err(refusal);
+        }
         let key = names::lease(&point.id, self.entropy.next());
         drop(timeout(CALL_TIMEOUT, self.store.put(&key, CONTENT)).await);
         let outcome = tokio::select! {

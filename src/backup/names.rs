@@ -9,8 +9,8 @@
 //! points/<day>/<hour>/<point id>_<base id>_<state>_<kind>.point
 //! ```
 //! Ids start with a UTC time, and indexes have 20 digits, so names sort in order. A segment's name starts with its last
-//! index, so that a listing can start at the first segment that reaches past a position. Older versions end it after
-//! the random part, and ignore what follows.
+//! index, so that a listing can start at the first segment that reaches past a position. A name that ends after the
+//! random part is valid too: a point at the baseline feature level can need segments from before an upgrade to it.
 
 use bristlecone_objects::Object;
 use bristlecone_objects::frame::FRAMING_BYTES;

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bristlecone_proto::FEATURE_LEVEL_MAX;
+use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::backup::{Base, Chunk, GroupBase, GroupPosition, Point};
 use bristlecone_raft::FIRST_INDEX;
 use bristlecone_storage::state::KeyRange;
@@ -63,8 +63,8 @@ impl Repository {
     /// the right sizes.
     ///
     /// # Errors
-    /// [`Error::Missing`], [`Error::Corrupt`], [`Error::Refused`], [`Error::Key`], [`Error::Unsupported`] or
-    /// [`Error::Store`].
+    /// [`Error::Missing`], [`Error::Corrupt`], [`Error::Refused`], [`Error::Key`], [`Error::Unsupported`],
+    /// [`Error::TooOld`] or [`Error::Store`].
     pub async fn open_point(&self, name: &PointRef) -> Result<RestorePlan, Error> {
         let point = self.read_point(name).await?;
         let base = self.read_complete_base(&point).await?;
@@ -114,8 +114,12 @@ impl Repository {
     pub async fn read_point(&self, name: &PointRef) -> Result<Point, Error> {
         let point: Point = self.get_message(&name.key()).await?;
         let object = self.name(&name.key());
-        if point.feature_level > FEATURE_LEVEL_MAX {
-            let reason = format!("it has feature level {}, above {FEATURE_LEVEL_MAX}", point.feature_level);
+        let (level, supported) = (point.feature_level, FeatureLevels::for_reading(point.feature_level));
+        if level < supported.min {
+            return Err(Error::TooOld { object, level });
+        }
+        if level > supported.max {
+            let reason = format!("it has feature level {level}, above {}", supported.max);
             return Err(Error::Unsupported { object, reason });
         }
         check_slots(point.groups.iter()).map_err(|reason| Error::corrupt(&object, reason))?;

@@ -4,7 +4,7 @@
 //! An operation is applied to a key only if its entry is newer than the chunk that covers the key. Every operation
 //! therefore takes effect exactly once, which counters and single deletes depend on.
 
-use bristlecone_proto::FEATURE_LEVEL_MAX;
+use bristlecone_proto::FEATURE_LEVEL_TEST;
 use bristlecone_proto::backup::{Chunk, GroupPosition};
 use bristlecone_raft::{Position, Replay};
 use bristlecone_storage::planted;
@@ -34,7 +34,8 @@ impl ChunkReplay {
             chunks => chunks.iter().map(|chunk| (range_of(chunk).within(&wanted), chunk.index)).collect(),
         };
         let newest = chunks.iter().map(|chunk| chunk.index).max().unwrap_or_default();
-        Self { replay: Replay::new(&extent, start.index, cursor, FEATURE_LEVEL_MAX), ranges, newest, wanted }
+        // No entry is above the level of its point, which `read_point` has checked.
+        Self { replay: Replay::new(&extent, start.index, cursor, FEATURE_LEVEL_TEST), ranges, newest, wanted }
     }
 
     /// Returns the index of the last applied entry.

@@ -4,8 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::Context;
+use bristlecone_node::DataDir;
+use bristlecone_proto::FeatureLevels;
 use bristlecone_storage::state::keys::{EntityRow, Key};
 use bristlecone_storage::state::{Direction, KeyRange, Read, RocksOptions, RocksStore};
 use bristlecone_storage::vfs::{RealVfs, Vfs};
@@ -37,6 +40,7 @@ pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
     let directory = rows.data_dir.join("state");
     let is_store = RealVfs.exists(&directory.join("CURRENT"))?;
     anyhow::ensure!(is_store, "{} is not a Bristlecone data directory", rows.data_dir.display());
+    DataDir::existing(Arc::new(RealVfs), &rows.data_dir).check_stored_level(FeatureLevels::SUPPORTED)?;
     // Fail only if a running node holds the lock. A read-only copy cannot be locked, and needs no lock.
     let _lock = match RealVfs.exists(&rows.data_dir.join("LOCK"))?.then(|| RealVfs.lock(&rows.data_dir)) {
         Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => anyhow::bail!("{error}; stop the node first"),

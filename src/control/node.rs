@@ -22,7 +22,6 @@ use bristlecone_engine::routing::{Result, Router};
 use bristlecone_engine::shard::Quotas;
 use bristlecone_machine::reply;
 use bristlecone_machine::time::duration;
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{
     Done, MoveStatus, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response,
@@ -250,14 +249,7 @@ impl ClusterControl {
         let mut shards: Vec<_> =
             self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
         let stored = self.quotas().stored_bytes(|group_id| self.groups.group(group_id).is_some());
-        let counted = |group: &GroupStatus| {
-            if view.has_feature(Feature::Quotas) {
-                stored.get(&group.group_id).copied().unwrap_or(0).max(0).cast_unsigned()
-            } else {
-                // Slots are hash buckets, so they are about equal in size.
-                data_bytes.saturating_mul(group.end_slot.saturating_sub(group.first_slot).into())
-            }
-        };
+        let counted = |group: &GroupStatus| stored.get(&group.group_id).copied().unwrap_or(0).max(0).cast_unsigned();
         let counts: BTreeMap<u64, u64> = groups.iter().map(|group| (group.group_id, counted(group))).collect();
         for shard in &mut shards {
             shard.data_bytes = size_on_disk(shard.group_id, &counts, data_bytes);

@@ -234,7 +234,6 @@ impl PeerService {
             request::Kind::ClaimBatch(batch) => {
                 response::Kind::ClaimOutcomes(self.queues.serve_claims(from.node_id, batch).await)
             }
-            request::Kind::RecallSpare(_) => response::Kind::Recalled(false),
             request::Kind::CheckDeliveries(check) => {
                 self.queues.serve_delivery_check(from.node_id, check.deliveries);
                 response::Kind::Done(Done {})

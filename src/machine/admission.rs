@@ -18,6 +18,7 @@ use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::String;
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{AdmitWorkflow, CountWorkflow};
 use bristlecone_proto::record::{Admission, ConcurrencyLimit, Permit};
@@ -25,7 +26,6 @@ use bristlecone_proto::temporal::api::common::v1::{Priority, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::ContinueAsNewInitiator as Initiator;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionCanceledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_proto::{EntityKind, Feature};
 
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
@@ -93,9 +93,6 @@ pub(crate) fn permit(run: &Run) -> Option<Permit> {
 
 /// Records that the run starts a child, and returns the child's `Head::depth`.
 pub(crate) fn add_child(draft: &mut Draft<'_>, run_id: &str) -> u32 {
-    if !draft.ctx().has_feature(Feature::WorkflowLimits) {
-        return 0;
-    }
     let run = draft.run_mut(run_id);
     run.head.is_parent = true;
     let depth = depth(run).saturating_add(1);

@@ -27,10 +27,10 @@ use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflow::v1::VersioningOverride;
-use bristlecone_proto::{EntityKind, Feature, Message};
+use bristlecone_proto::{EntityKind, Message};
 use prost_types::Duration;
 
-use crate::context::{Limits, StepContext};
+use crate::context::Limits;
 
 /// Temporal's message for a payload above `limit.blobSize.error`.
 pub const BLOB_TOO_LARGE: &str = "Blob data size exceeds limit.";
@@ -91,15 +91,12 @@ pub fn update<'a>(request: Option<&'a Request>, limits: &Limits) -> Result<&'a R
     Ok(request)
 }
 
-/// Checks the names of the Nexus operation whose handler sent a request. Below [`Feature::Api164`] it removes them, and
-/// the SDKs then serialize as they do with an older server.
+/// Checks the names of the Nexus operation whose handler sent a request.
 pub(crate) fn serialization_context(
-    context: &mut Option<PropagatedSerializationContext>,
-    ctx: &StepContext<'_>,
+    context: Option<&PropagatedSerializationContext>,
+    limits: &Limits,
 ) -> Result<(), String> {
-    context.take_if(|_| !ctx.has_feature(Feature::Api164));
     let Some(PropagatedSerializationContext { endpoint, service, operation }) = context else { return Ok(()) };
-    let limits = ctx.limits;
     let limit = limits.id_bytes_max.max(limits.nexus.service_bytes_max).max(limits.nexus.operation_bytes_max);
     if [endpoint, service, operation].iter().any(|name| name.len() > limit) {
         return Err(format!("propagated_nexus_serialization_context has a name of more than {limit} bytes"));

@@ -56,8 +56,8 @@ pub struct NodeConfig {
     pub internal_advertise: String,
     /// How the node gets its identity if the data directory is empty.
     pub role: Role,
-    /// The node behaves like a binary whose highest feature level is this one, and a new cluster starts at it. Values
-    /// above [`FEATURE_LEVEL_MAX`] count as that.
+    /// The node behaves like a binary whose highest feature level is this one, and a new cluster starts at it. It is
+    /// above [`FEATURE_LEVEL_MAX`] only in tests.
     pub feature_level_max: u32,
     /// How long a node with an empty data directory waits before it replaces a silent member that has its name. With
     /// `None`, it waits until an operator removes that member.
@@ -170,7 +170,10 @@ impl NodeConfig {
 
     /// Returns the feature levels that the node supports.
     pub fn feature_levels(&self) -> FeatureLevels {
-        FeatureLevels { max: self.feature_level_max.min(FEATURE_LEVEL_MAX), ..FeatureLevels::SUPPORTED }
+        FeatureLevels {
+            max: self.feature_level_max.min(FeatureLevels::WITH_TEST_LEVEL.max),
+            ..FeatureLevels::SUPPORTED
+        }
     }
 
     /// Returns the configuration of a single in-memory node, for development and tests. Port 0 selects a free port.

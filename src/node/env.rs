@@ -84,12 +84,13 @@ impl Env {
         Self::open(config, Self::lock(config)?, Tasks::threaded())
     }
 
-    /// The quick first step of [`Env::system`]: checks the limit on open files, and locks the data directory.
+    /// The quick first step of [`Env::system`]: checks the limit on open files and the data's feature level, and locks
+    /// the data directory.
     pub(super) fn lock(config: &NodeConfig) -> anyhow::Result<Option<Arc<dyn DirLock>>> {
         // Check early: running out of file descriptors in the log or the store would stop the node later.
         FileBudget::current().check()?;
         let Some(dir) = &config.data_dir else { return Ok(None) };
-        DataDir::new(Arc::new(RealVfs), dir)?;
+        DataDir::new(Arc::new(RealVfs), dir)?.check_stored_level(config.feature_levels())?;
         Ok(Some(Arc::from(RealVfs.lock(dir)?)))
     }
 

@@ -13,7 +13,7 @@ use bristlecone_control::node::LocalLevels;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::NodeIdentity;
-use bristlecone_proto::{Feature, FeatureLevels};
+use bristlecone_proto::{FEATURE_LEVEL_TEST, FeatureLevels};
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -47,6 +47,9 @@ impl NodeLevels {
     pub fn open(config: &NodeConfig, env: &Env, identity: &NodeIdentity) -> anyhow::Result<Self> {
         let (dir, supported) = (env.data_dir(config)?, config.feature_levels());
         dir.check_feature_level(identity, supported)?;
+        if supported.contains(FEATURE_LEVEL_TEST) {
+            tracing::warn!("--test-feature-level is set; never use it for a cluster whose data you need");
+        }
         let locked = Arc::new(AtomicU32::new(identity.feature_level));
         Ok(Self { supported, locked, dir: Arc::new(Mutex::new(dir)), tasks: env.tasks.clone() })
     }
@@ -96,8 +99,7 @@ impl LocalLevels for NodeLevels {
     }
 }
 
-/// Publishes the levels as gauges, tells Raft what it may use, and keeps this node's lock in line with the cluster's
-/// level.
+/// Publishes the levels as gauges, and keeps this node's lock in line with the cluster's level.
 pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>) {
     let levels = &ctx.control.node().levels;
     let supported = levels.supported();
@@ -108,9 +110,6 @@ pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>) {
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let level = view.cluster.feature_level;
-        if view.has_feature(Feature::SleepingGroups) {
-            ctx.groups.allow_sleep_and_snapshot_windows();
-        }
         let record = view.member(ctx.me);
         if record.is_some() && logged.replace(level) != Some(level) {
             gauge!("cluster_feature_level").set(level);

@@ -11,10 +11,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use bristlecone_proto::FEATURE_LEVEL_MAX;
+use bristlecone_proto::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 
-/// The highest feature level of any release. Raise it when a release with a new level is made.
-const LEVEL_RELEASED: u32 = 2;
+/// The highest feature level of any published release, or 0 before the first. Raise it with each release.
+const LEVEL_RELEASED: u32 = 0;
+const _: () = assert!(
+    LEVEL_RELEASED != 0 || FEATURE_LEVEL_MIN == FEATURE_LEVEL_MAX,
+    "add no feature level before the first published release"
+);
 /// The item that stands for all messages of Temporal's API. Unlike the others, it may change with a new level.
 const API_DIGEST: &str = "digest of temporal.api";
 const HEADER: &str = "\
@@ -41,8 +45,8 @@ fn formats_match_their_listing() {
     let undeclared: Vec<&str> = expected.lines().filter(|line| !text.lines().any(|known| known == *line)).collect();
     assert!(
         text == expected,
-        "proto/formats.txt is out of date. Put the change behind a feature level, then declare it with \
-         BRISTLECONE_REWRITE=1:\n{}",
+        "proto/formats.txt is out of date. Follow \"A format change\" in docs/internals/extending.md, then declare \
+         the change with BRISTLECONE_REWRITE=1:\n{}",
         undeclared.join("\n")
     );
 }

@@ -122,7 +122,7 @@ impl DataDir {
                 identity.format
             );
         }
-        self.check_feature_level(&identity, FeatureLevels::SUPPORTED)?;
+        self.check_feature_level(&identity, FeatureLevels::for_reading(identity.feature_level))?;
         Ok(Some(identity))
     }
 
@@ -135,6 +135,35 @@ impl DataDir {
         ensure!(
             supported.contains(level),
             "the data directory {} is at feature level {level}, but this process supports {supported}: {}",
+            self.dir.display(),
+            supported.remedy(level)
+        );
+        Ok(())
+    }
+
+    /// Checks that a process with the `supported` feature levels may use the node's data or the restored rows. It only
+    /// reads, so call it before anything in the directory is opened for writing. It ignores an unreadable file, which
+    /// is reported when it is needed.
+    ///
+    /// # Errors
+    /// The data is at a level outside that range.
+    pub fn check_stored_level(&self, supported: FeatureLevels) -> anyhow::Result<()> {
+        match (self.read_record::<NodeIdentity>("identity"), self.read_restored()) {
+            (Ok(Some(identity)), _) => self.check_feature_level(&identity, supported),
+            (Ok(None), Ok(Some(restored))) => self.check_restored_level(&restored, supported),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a process with the `supported` feature levels may use the restored rows.
+    ///
+    /// # Errors
+    /// They are at a level outside that range.
+    pub fn check_restored_level(&self, restored: &RestoredData, supported: FeatureLevels) -> anyhow::Result<()> {
+        let level = restored.feature_level;
+        ensure!(
+            supported.contains(level),
+            "the restored data in {} is at feature level {level}, but this process supports {supported}: {}",
             self.dir.display(),
             supported.remedy(level)
         );
@@ -232,6 +261,7 @@ impl DataDir {
     /// # Errors
     /// A node would refuse to start from this directory.
     pub fn inspect(&self, supported: FeatureLevels) -> anyhow::Result<Option<NodeIdentity>> {
+        self.check_stored_level(supported)?;
         let Some(identity) = self.identity()? else {
             match self.restored()? {
                 Some(restored) => self.require_complete(&restored)?,
@@ -240,7 +270,6 @@ impl DataDir {
             }
             return Ok(None);
         };
-        self.check_feature_level(&identity, supported)?;
         self.keyring()?;
         let has_log = self.list(&self.log())?.iter().any(|name| is_log_file(name));
         ensure!(has_log, "{} holds no log: {REPLACE_ADVICE}", self.log().display());
@@ -250,8 +279,14 @@ impl DataDir {
     /// Reads the description of restored rows. Returns `None` if there are none, or a node has adopted them.
     ///
     /// # Errors
-    /// The file is unreadable or corrupt.
+    /// The file is unreadable, corrupt, or of an unsupported feature level.
     pub fn restored(&self) -> anyhow::Result<Option<RestoredData>> {
+        let Some(restored) = self.read_restored()? else { return Ok(None) };
+        self.check_restored_level(&restored, FeatureLevels::for_reading(restored.feature_level))?;
+        Ok(Some(restored))
+    }
+
+    fn read_restored(&self) -> anyhow::Result<Option<RestoredData>> {
         // Another program's file of that name is no reason to fail.
         let path = self.dir.join(RESTORED_FILE);
         let is_file = matches!(self.vfs.file_type(&path)?, Some(FileType::File(_)));
@@ -538,7 +573,7 @@ mod tests {
             format: FORMAT,
             cluster_id: "c".into(),
             node_id: 7,
-            feature_level: 1,
+            feature_level: FeatureLevels::SUPPORTED.min,
             ..NodeIdentity::default()
         };
         dir.write_identity(&identity).expect("written");
@@ -547,6 +582,24 @@ mod tests {
         assert!(vfs.flip(Path::new("/data/identity"), 14, 1));
         let error = dir.identity().expect_err("corrupt").to_string();
         assert!(error.contains("identity is corrupt"), "{error}");
+    }
+
+    #[test]
+    fn refuses_restored_rows_below_the_baseline_and_keeps_them() {
+        let (_, dir) = directory();
+        let feature_level = FeatureLevels::SUPPORTED.min - 1;
+        let old = RestoredData { feature_level, is_complete: true, ..RestoredData::default() };
+        dir.write_restored(&old).expect("written");
+        for outcome in [
+            dir.check_stored_level(FeatureLevels::SUPPORTED),
+            dir.inspect(FeatureLevels::SUPPORTED).map(drop),
+            dir.prepare(&bootstrap_role(), ""),
+            dir.begin_restore(&RestoredData::default()),
+        ] {
+            let error = outcome.expect_err("too old").to_string();
+            assert!(error.contains("is at feature level 2") && error.contains("first upgrade"), "{error}");
+        }
+        assert_eq!(dir.read_restored().expect("readable"), Some(old));
     }
 
     #[test]

@@ -411,6 +411,8 @@ impl Policy for HandshakePolicy {
         // The cluster's level is at least the one in this node's metadata, which may be stale, and at most the locked
         // one. Reject only a peer that supports nothing in between.
         let (known, locked) = (self.meta.get()?.borrow().cluster.feature_level, self.levels.get()?.locked());
+        // Metadata that has not been received yet has level 0.
+        let known = known.max(self.supported.min);
         (levels.max < known || levels.min > locked.max(known)).then_some(known)
     }
 

@@ -38,8 +38,8 @@ use super::stream::{ConnectionError, FrameReader, FrameWriter, split_stream};
 use super::tls::{self, PeerCredential, Proof, Side, TlsError};
 
 /// The newest and oldest protocol versions that this node supports. Two nodes use the lower of their newest versions.
-const PROTOCOL: u32 = 1;
-const PROTOCOL_MIN: u32 = 1;
+const PROTOCOL: u32 = 2;
+const PROTOCOL_MIN: u32 = 2;
 /// How long one dial waits for a name lookup. The lookup continues in the background, and a later dial uses its result.
 const RESOLVE_WAIT: Duration = Duration::from_secs(1);
 /// Timeout for establishing a connection.
@@ -409,7 +409,8 @@ async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello, proof: &Proo
 pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Result<Access, Refused> {
     if hello.protocol < PROTOCOL_MIN {
         return Err(Refused::other(format!(
-            "protocol version {} is no longer supported; this node supports {PROTOCOL_MIN} to {PROTOCOL}",
+            "protocol version {} is no longer supported; this node supports {PROTOCOL_MIN} to {PROTOCOL}: upgrade the \
+             other node",
             hello.protocol
         )));
     }

@@ -244,7 +244,6 @@ def check_stopped_node(examined, data):
     for days, status, text in [(-30, "failed", "not valid"), (350, "warning", "in"), (999, "failed", "expired")]:
         clock = skewed(examined.directory, days * DAY)
         check(lambda report, status=status, text=text: report.has("api-certificate", status, text), environment=clock)
-    check(lambda report: report.has("data-directory", "failed", "feature level"), "--feature-level-max=1")
     assert snapshot(data) == before
     (data / "identity").write_bytes((data / "identity").read_bytes()[:-1])
     check(lambda report: report.code == 2 and report.has("data-directory", "failed", "corrupt"))

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import re
-import subprocess
 import urllib.error
 import urllib.request
 
@@ -12,7 +11,6 @@ import pytest
 from temporalio.api.command.v1 import Command
 from temporalio.api.common.v1 import TimeSkippingStatePropagation
 from temporalio.api.enums.v1 import CommandType, TaskQueueType
-from temporalio.api.operatorservice.v1 import SoftDeleteNamespaceRequest
 from temporalio.api.workflowservice.v1 import (
     DescribeTaskQueueRequest,
     ExecuteMultiOperationRequest,
@@ -22,12 +20,10 @@ from temporalio.api.workflowservice.v1 import (
     UpdateNamespaceRequest,
     UpdateTaskQueueConfigRequest,
 )
-from temporalio.client import Client
-from temporalio.common import Priority
 from temporalio.service import RPCStatusCode
 
 from conftest import NODES, make_worker, rpc_error
-from harness import PROGRAM, Cluster, free_port
+from harness import free_port
 from test_settings import server
 from workflows import Greeting
 
@@ -134,34 +130,3 @@ async def test_other_fields_are_counted_and_logged_once_and_workers_cause_no_war
         await asyncio.to_thread(process.wait, 60)
     warnings = [line for line in capfd.readouterr().err.splitlines() if "request field" in line]
     assert len(warnings) == 4 and "999" in warnings[0] and "pagesize" in warnings[3], warnings
-
-
-async def test_newer_fields_reach_no_row_before_the_upgrade_is_finalized(name):
-    flags = {"replication-factor": 1, "feature-level-max": 2, "set": None}
-    with Cluster(size=1, is_secured=False, flags=flags) as node:
-        address = node.address()
-        client = await Client.connect(address)
-        request = start(name, propagated_nexus_serialization_context={"endpoint": "e"})
-        await client.workflow_service.start_workflow_execution(request, retry=True)
-        history = await client.get_workflow_handle(name).fetch_history()
-        started = history.events[0].workflow_execution_started_event_attributes
-        assert not started.HasField("propagated_nexus_serialization_context")
-        await client.start_workflow("Idle", id="urgent", task_queue=name, priority=Priority(priority_key=1))
-        assert (await client.count_workflows("TemporalPriorityKey = 1")).count == 0
-
-        limit = UpdateTaskQueueConfigRequest(namespace="default", task_queue=name)
-        limit.update_queue_concurrency_limit.SetInParent()
-        data = {"bristlecone.retention.failed": "90d"}
-        retention = UpdateNamespaceRequest(namespace="default", update_info={"data": data})
-        for call in [
-            client.workflow_service.update_task_queue_config(limit, retry=True),
-            client.operator_service.soft_delete_namespace(SoftDeleteNamespaceRequest(namespace="default")),
-            client.workflow_service.update_namespace(retention, retry=True),
-            client.count_workflows("BristleconeStuck IS NOT NULL"),
-        ]:
-            status, message = await rpc_error(call)
-            assert status == RPCStatusCode.FAILED_PRECONDITION and "needs feature level 3" in message
-        for command in ["task-queue list", "workflow-limit set --all-types --max 1"]:
-            command = [PROGRAM, *command.split(), "--namespace=default", f"--address={address}"]
-            refused = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=60)
-            assert refused.returncode != 0 and b"needs feature level 3" in refused.stderr

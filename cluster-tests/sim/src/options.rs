@@ -169,7 +169,7 @@ pub struct Options {
     pub copies_after: Option<Duration>,
     /// Whether nodes have different limits, as in a mixed-version cluster.
     pub mixed: bool,
-    /// Whether the cluster starts at the lowest feature level and is upgraded under faults; see `upgrade.rs`.
+    /// Whether the cluster is upgraded to the test-only feature level under faults; see `upgrade.rs`.
     pub upgrade: bool,
     /// Whether caches fit only a few task queues and deadlines, which forces eviction and reloading.
     pub small_caches: bool,

@@ -17,7 +17,7 @@ use super::world::World;
 
 /// The faults that any seed may aim at a split, besides its own.
 const FAULTS: [Fault; 5] = [Fault::PowerCut, Fault::PowerCutAll, Fault::Kill, Fault::CutOff, Fault::Pause];
-/// How long a fault waits for its step. An earlier fault, a move or the feature level can delay a split for longer.
+/// How long a fault waits for its step. An earlier fault or a move can delay a split for longer.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: u32 = 10;

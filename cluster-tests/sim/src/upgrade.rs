@@ -1,13 +1,13 @@
 //! An operator who upgrades a cluster, rolls it back, upgrades it again and finalizes, while faults are injected.
 //!
-//! An old binary is simulated by capping the feature level. Machines that are added start with the old binary.
+//! The new binary is this one with the test-only feature level. Machines that are added start with the old binary.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bristlecone_proto::admin::FinalizeUpgradeRequest;
-use bristlecone_proto::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
+use bristlecone_proto::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_TEST};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -19,8 +19,8 @@ use super::rng::Rng;
 use super::world::World;
 
 /// The highest feature levels of the two binaries.
-pub const OLD: u32 = FEATURE_LEVEL_MIN;
-pub const NEW: u32 = FEATURE_LEVEL_MAX;
+pub const OLD: u32 = FEATURE_LEVEL_MAX;
+pub const NEW: u32 = FEATURE_LEVEL_TEST;
 
 const REQUESTED: &str = "finalize requested";
 /// How many attempts to finalize race with a rollback.

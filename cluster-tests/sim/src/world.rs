@@ -123,9 +123,6 @@ impl World {
     pub fn add_machine(&self) -> Arc<SimNode> {
         let number = self.machines.fetch_add(1, Ordering::Relaxed) + 1;
         let node = Arc::new(SimNode::new(number, self.options.seed, SimClock::new(self.started_at)));
-        if self.options.upgrade {
-            node.installed_level.store(super::upgrade::OLD, Ordering::Relaxed);
-        }
         if self.options.topology == Topology::Regions {
             for other in self.nodes().iter().filter(|other| zone_of(other) != zone_of(&node)) {
                 self.network.set_latency(&node.host, &other.host, LATENCY);

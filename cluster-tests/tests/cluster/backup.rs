@@ -209,39 +209,6 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
 }
 
 #[tier(ci)]
-async fn below_level_2_an_older_copy_of_the_disks_does_not_write_into_the_backups() {
-    let (mut cluster, _store, backups) = single_node("backup-rollback", &["--feature-level-max=1"]).await;
-    wait_error(&cluster, &["schedule", "--to", &backups.uri, "--full-every", "1d"], "feature level 2").await;
-    backups.run(&cluster, &[]).await;
-    cluster.node(1).kill();
-    let copy = cluster.node(1).dir.join("copy");
-    copy_dir(&cluster.node(1).data_dir(), &copy);
-    cluster.node(1).start().expect("started");
-    cluster.wait_healthy().await;
-    for round in 0..5 {
-        fill(&cluster, &format!("lost-{round}"), 4).await;
-    }
-    backups.run(&cluster, &[]).await;
-
-    restart_on(&mut cluster, copy).await;
-    wait_success(&cluster, &["run", "--detach"]).await;
-    let is_refused = |status: &Value| status["warnings"].to_string().contains("older copies of its disks");
-    wait_status(&cluster, "the refusal", is_refused).await;
-    let elsewhere = Backups { uri: format!("{}-elsewhere", backups.uri), ..backups.clone() };
-    elsewhere.run(&cluster, &[]).await;
-    assert!(backups.verify_all() >= 2 && elsewhere.verify_all() >= 1);
-
-    // The chain continues across the upgrade.
-    cluster.node(1).flags.retain(|flag| !flag.starts_with("--feature-level-max"));
-    let data_dir = cluster.node(1).data_dir();
-    restart_on(&mut cluster, data_dir).await;
-    assert_success(&cluster.cli(1, &["upgrade", "finalize"]));
-    fill(&cluster, "upgraded", 2).await;
-    assert_eq!(elsewhere.run(&cluster, &[]).await["full"], false);
-    assert!(elsewhere.verify_all() >= 2);
-}
-
-#[tier(ci)]
 async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
     let (mut cluster, _store, backups) = single_node("backup-copy", &[]).await;
     backups.run(&cluster, &[]).await;

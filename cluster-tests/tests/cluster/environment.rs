@@ -207,7 +207,7 @@ async fn service_links_and_empty_variables_count_as_unset() {
             [("PORT", link), ("PORT_9090_TCP", link), ("SERVICE_HOST", "10.0.0.1"), ("SERVICE_PORT", "9090")];
         variables.extend(suffixes.map(|(suffix, value)| (format!("{service}_{suffix}"), value)));
     }
-    for name in ["CONFIG", "JOIN", "SHARDS", "SET", "INSECURE", "LOG_FORMAT", "ADVERTISE", "DYNAMIC_CONFIG"] {
+    for name in ["CONFIG", "JOIN", "TEST_SHARDS", "SET", "INSECURE", "LOG_FORMAT", "ADVERTISE", "DYNAMIC_CONFIG"] {
         variables.push((format!("BRISTLECONE_{name}"), ""));
     }
     for name in ["TEMPORAL_CONFIG_FILE", "TEMPORAL_API_KEY", "TEMPORAL_NAMESPACE", "TOKIO_WORKER_THREADS"] {

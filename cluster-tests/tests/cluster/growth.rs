@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
-use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_tier::tier;
@@ -15,8 +14,9 @@ use rand::RngExt;
 
 use super::{stdout, terms};
 
-/// About 4 MiB for each of three shards, so that a snapshot takes two seconds or more.
-const WORKFLOWS: usize = 96;
+const SHARDS: usize = 6;
+/// About 4 MiB for each shard, so that a snapshot takes two seconds or more.
+const WORKFLOWS: usize = 32 * SHARDS;
 const BYTES: usize = 128 << 10;
 const RATE: &str = "16mbit";
 const MOVES_TIMEOUT: Duration = Duration::from_secs(180);
@@ -25,16 +25,9 @@ const MOVES_TIMEOUT: Duration = Duration::from_secs(180);
 /// the simulation scenario `replace-all-nodes`.
 #[tier(long, alone, slow, no_rotation, needs(root, tc))]
 async fn three_nodes_join_and_the_first_three_leave_at_once() {
-    // At this level no shard splits, so the moves stay large. `placement.rs` has growth with splits.
-    grow_and_replace(&["--feature-level-max=2".to_string()]).await;
-    if is_full() {
-        grow_and_replace(&["--feature-level-max=1".to_string()]).await;
-    }
-}
-
-async fn grow_and_replace(flags: &[String]) {
     let mut cluster = Cluster::on_machines("growth", 3);
-    cluster.node(1).flags.extend_from_slice(flags);
+    // Six shards suit six nodes, so none splits and the moves stay large. `placement.rs` has growth with splits.
+    cluster.node(1).flags.push(format!("--test-shards={SHARDS}"));
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
@@ -77,7 +70,7 @@ async fn wait_until_spread(cluster: &Cluster, nodes: usize, meta_voters: usize) 
             ensure!(led.is_some_and(|led| led.voters == shard.replicas && led.learners.is_empty()), "{led:?}");
             shard.replicas.iter().for_each(|node| *held.entry(*node).or_default() += 1);
         }
-        ensure!(held.len() == nodes && held.values().all(|count| *count <= 9_usize.div_ceil(nodes)), "{held:?}");
+        ensure!(held.len() == nodes && held.values().all(|count| *count <= (3 * SHARDS).div_ceil(nodes)), "{held:?}");
         ensure!(leader_of(&status, META_GROUP).is_some_and(|(_, led)| led.voters.len() == meta_voters));
         Ok(())
     })
@@ -91,7 +84,7 @@ async fn wait_for_disk_space(cluster: &Cluster) {
     until("disk space", RECOVERY_TIMEOUT, || async {
         sleep_for(Duration::from_millis(250)).await;
         let status = cluster.status().await?;
-        let first = (1..=3).map(|id| status.nodes.get(&id).filter(|reply| reply.groups.len() < 4)?.node.as_ref());
+        let first = (1..=3).map(|id| status.nodes.get(&id).filter(|reply| reply.groups.len() <= SHARDS)?.node.as_ref());
         let sizes: Vec<u64> = first.map(|node| node.map_or(0, |node| node.data_bytes)).collect();
         ensure!(sizes.iter().all(|bytes| (total / 10..total / 10 * 9).contains(bytes)), "{sizes:?} of {total}");
         Ok(())

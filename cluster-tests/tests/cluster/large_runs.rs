@@ -43,20 +43,17 @@ const MEMORY_LIMIT_BYTES: u64 = 512 << 20;
 const CONTINUES: &str = "continues by itself";
 
 #[tier(ci)]
-async fn a_run_terminated_for_its_size_is_reset_before_the_upgrade_is_finalized() {
-    let (_cluster, api) = cluster("large-suffix", 1, &["--feature-level-max=2"]).await;
+async fn a_run_terminated_for_its_size_is_reset() {
+    let (_cluster, api) = cluster("large-suffix", 1, &[]).await;
     start(&api, NAMESPACE, "w", "q").await.expect("started");
     let mut task = poll_workflow(&api, NAMESPACE, "q").await.task_token;
     api.signal("w", "kept", &(), "kept").await.expect("signaled");
-    let mut last_point = 0;
     while let Ok(next) = continue_task(&api, task, vec![marker(1_500_000), marker(1_500_000)]).await {
-        (task, last_point) = (next.task_token, next.started_event_id);
+        task = next.task_token;
     }
     let info = api.describe("w").await.expect("described");
     assert!(info.status() == WorkflowExecutionStatus::Terminated && info.history_size_bytes > 50 << 20, "{info:?}");
 
-    let late = reset(&api, "w", "", last_point + 1, "late").await.expect_err("that needs staging");
-    assert!(late.code() == Code::InvalidArgument && late.message().contains("finalized"), "{late}");
     let run_id = reset(&api, "w", "", 4, "early").await.expect("reset");
     assert_eq!(signal_names(&api.history("w", &run_id).await.expect("read")), ["kept"]);
 }

@@ -428,7 +428,7 @@ fn signal(workflow_id: &str) -> Command {
     }
 }
 
-/// Returns an outbox row as an earlier version wrote it for a child that failed with 98 nested causes.
+/// Returns an outbox row that cannot be decoded, for a child that failed with 98 nested causes.
 fn nested_too_deeply(send: Send) -> Vec<u8> {
     let failed = WorkflowExecutionFailedEventAttributes { failure: Some(failure(99)), ..Default::default() };
     let attributes = Some(Attributes::WorkflowExecutionFailedEventAttributes(failed));

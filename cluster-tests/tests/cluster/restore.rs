@@ -133,13 +133,6 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     assert_start_fails(node, "was not created from that").await;
     assert_eq!(until("the status", RECOVERY_TIMEOUT, || source.status()).await.members.len(), 1);
     node.set_start_mode(StartMode::Bootstrap);
-    node.flags = vec!["--feature-level-max=1".into()];
-    assert_start_fails(
-        node,
-        &format!("the restored data is at feature level {}", bristlecone_proto::FEATURE_LEVEL_MAX),
-    )
-    .await;
-    node.flags.clear();
     // This interrupts the first start after it has created the Raft groups.
     fs::create_dir(data_dir.join("identity.new")).expect("writable");
     assert_start_fails(node, "identity.new").await;

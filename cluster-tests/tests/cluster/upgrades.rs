@@ -1,22 +1,26 @@
-//! Rolling upgrades, rollbacks and `cluster upgrade`, with `--feature-level-max 1` standing in for an older version.
+//! Rolling upgrades, rollbacks and `cluster upgrade`, and the refusal of data below the baseline feature level.
 //!
-//! `restarts.rs` repeats the procedure with two real versions.
+//! `--test-feature-level` stands in for the next version. `restarts.rs` repeats the upgrade under load.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
-use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::{Cluster, Node, until};
-use bristlecone_proto::{FEATURE_LEVEL_MAX as NEW, FEATURE_LEVEL_MIN as OLD};
-use bristlecone_storage::state::keys::META_SLOT;
-use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
+use bristlecone_proto::{FEATURE_LEVEL_MAX as OLD, FEATURE_LEVEL_MIN, FEATURE_LEVEL_TEST as NEW, Message, record};
+use bristlecone_storage::state::keys::{EntityRow, Key, META_SLOT};
+use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
 use bristlecone_tier::tier;
 use serde_json::Value;
 
-use super::{assert_success, json, stdout, wait_cli_done, wait_cli_error, wait_cli_success};
+use super::{assert_success, json, stderr, stdout, wait_cli_done, wait_cli_error, wait_cli_success};
 
 const FINALIZE: &[&str] = &["upgrade", "finalize"];
 /// Enough workflows to reach every shard.
@@ -27,19 +31,20 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     let mut cluster = Cluster::unstarted("upgrade", 3);
     let port = free_port();
     cluster.node(1).flags.push(format!("--metrics-port={port}"));
-    for number in cluster.numbers() {
-        install(cluster.node(number), OLD);
-    }
     cluster.start_all();
     cluster.wait_healthy().await;
-    assert!(stdout(&wait_cli_success(&cluster, 1, FINALIZE).await).contains("already at feature level 1"));
+    assert!(
+        stdout(&wait_cli_success(&cluster, 1, FINALIZE).await).contains(&format!("already at feature level {OLD}"))
+    );
     start_workflows(&cluster, "old").await;
 
     // The answer is the same from an old node and from a new one.
     restart(&mut cluster, 1, NEW).await;
     restart(&mut cluster, 2, NEW).await;
+    start_workflows(&cluster, "mixed").await;
+    let only_old = format!("supports only feature level {OLD}");
     for number in [1, 3] {
-        wait_cli_error(&cluster, number, FINALIZE, "(n3) supports only feature level 1").await;
+        wait_cli_error(&cluster, number, FINALIZE, &format!("(n3) {only_old}")).await;
     }
     until("a blocked upgrade", RECOVERY_TIMEOUT, || async {
         let output = cluster.cli(1, &["upgrade", "status"]);
@@ -53,14 +58,18 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     wait_group_levels(&cluster, OLD).await;
 
     // A node that has reported the new level may be rolled back while it is down.
-    cluster.node(3).kill();
+    assert!(cluster.node(3).stop().await.success());
+    assert_eq!(count_records(cluster.node(3)).in_test_format, 0);
     wait_cli_error(&cluster, 1, FINALIZE, "(n3) does not respond").await;
     restart(&mut cluster, 3, OLD).await;
-    wait_cli_error(&cluster, 1, FINALIZE, "(n3) supports only feature level 1").await;
+    wait_cli_error(&cluster, 1, FINALIZE, &format!("(n3) {only_old}")).await;
+    start_workflows(&cluster, "rolled-back").await;
     restart(&mut cluster, 3, NEW).await;
 
     // A new node joins at the old level. Once it is lost, it prevents finalizing until it is removed.
     let lost = cluster.add();
+    cluster.wait_healthy().await;
+    restart(&mut cluster, lost, NEW).await;
     cluster.wait_healthy().await;
     wait_status(&cluster, "ready", OLD).await;
     cluster.forget(lost);
@@ -83,7 +92,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     assert!(stdout(&wait_cli_success(&cluster, 1, FINALIZE).await).contains("already at feature level"));
     assert_refused(cluster.node(3), &format!("data is at feature level {NEW}")).await;
     cluster.replace(lost);
-    assert_refused(cluster.node(lost), "the joining node supports only feature level 1").await;
+    assert_refused(cluster.node(lost), &format!("the joining node {only_old}")).await;
 
     // With the identity file of the old level, its peers or its replicas stop it. The new version repairs the file.
     fs::write(&identity, old_identity).expect("writable");
@@ -91,17 +100,25 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     restart(&mut cluster, 3, NEW).await;
     wait_status(&cluster, "finalized", NEW).await;
     let count = Api::new(&cluster.addresses()).count("").await.expect("counted");
-    assert_eq!(usize::try_from(count), Ok(3 * WORKFLOWS));
+    assert_eq!(usize::try_from(count), Ok(5 * WORKFLOWS));
+    assert!(cluster.node(3).stop().await.success());
+    let records = count_records(cluster.node(3));
+    assert!(records.in_test_format > 0 && records.in_test_format < records.all, "{records:?}");
 }
 
 #[tier(ci)]
 async fn a_new_cluster_has_the_highest_level_and_stops_on_unknown_metadata() {
-    let mut cluster = Cluster::start("levels", 1).await;
+    let mut cluster = Cluster::unstarted("levels", 1);
+    install(cluster.node(1), NEW);
+    cluster.start_all();
+    cluster.wait_healthy().await;
     wait_status(&cluster, "finalized", NEW).await;
     assert!(assert_success(&cluster.cli(1, &["upgrade", "status"])).contains("nothing to finalize"));
     let node = cluster.node(1);
     assert!(node.stop().await.success());
+    let before = contents(&node.data_dir());
     assert_refused(node, &format!("data is at feature level {NEW}")).await;
+    assert!(contents(&node.data_dir()) == before, "the old version changed the data directory");
 
     let store = RocksStore::open(&node.data_dir().join("state"), RocksOptions::small()).expect("the node is stopped");
     let mut rows = BatchBuilder::new();
@@ -113,10 +130,91 @@ async fn a_new_cluster_has_the_highest_level_and_stops_on_unknown_metadata() {
     assert_start_fails(node, &["written by a newer version"]).await;
 }
 
+#[tier(ci)]
+async fn every_command_refuses_a_directory_below_the_baseline_and_leaves_it_untouched() {
+    let mut cluster = Cluster::start("baseline", 1).await;
+    let node = cluster.node(1);
+    assert!(node.stop().await.success());
+    let (dir, level) = (node.data_dir(), FEATURE_LEVEL_MIN - 1);
+    set_locked_level(&dir, level);
+    let before = contents(&dir);
+
+    let (data_dir, backups) = (dir.display().to_string(), node.dir.join("backups"));
+    fs::create_dir(&backups).expect("writable");
+    let uri = format!("file://{}", backups.display());
+    let offline = |arguments: &[&str]| {
+        let mut command = Command::new(server_binary());
+        command.args(arguments).args(["--data-dir", &data_dir]);
+        command
+    };
+    for mut command in [
+        node.command(),
+        node.dev_command(),
+        offline(&["backup", "restore", "--from", &uri]),
+        offline(&["cluster", "recover", "--confirm", "--to", &uri]),
+        offline(&["debug", "rows"]),
+        offline(&["doctor", "-o", "json"]),
+    ] {
+        let output = command.output().expect("run the command");
+        let text = stdout(&output) + &stderr(&output);
+        let is_explained = text.contains(&format!("is at feature level {level}")) && text.contains("first upgrade");
+        assert!(!output.status.success() && is_explained, "{command:?}: {text}");
+        assert!(contents(&dir) == before, "{command:?} changed the data directory");
+    }
+}
+
+/// Rewrites the feature level in the identity file, whose layout `src/node/identity.rs` describes.
+fn set_locked_level(dir: &Path, feature_level: u32) {
+    let path = dir.join("identity");
+    let file = fs::read(&path).expect("readable");
+    let identity = record::NodeIdentity::decode(&file[12..]).expect("an identity");
+    let body = record::NodeIdentity { feature_level, ..identity }.encode_to_vec();
+    fs::write(path, [&file[..8], &crc32c::crc32c(&body).to_le_bytes(), &body].concat()).expect("writable");
+}
+
+/// Returns everything below `dir`: the bytes of each file, and `None` for each directory.
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(dir).expect("a directory") {
+        let path = entry.expect("readable").path();
+        if path.is_dir() {
+            found.extend(contents(&path));
+            found.insert(path, None);
+        } else {
+            let bytes = fs::read(&path).expect("readable");
+            found.insert(path, Some(bytes));
+        }
+    }
+    found
+}
+
+/// The numbers of entity records in a store.
+#[derive(Debug, Default)]
+struct Records {
+    all: usize,
+    in_test_format: usize,
+}
+
+/// Counts the entity records of a node that has stopped gracefully, and so has flushed them.
+fn count_records(node: &Node) -> Records {
+    let store = RocksStore::open_read_only(&node.data_dir().join("state"), RocksOptions::small()).expect("a store");
+    let mut records = Records::default();
+    let scanned = store.scan(&KeyRange::all(), Direction::Forward, &mut |key, value| {
+        if let Ok((_, Key::Entity { row: EntityRow::Record, .. })) = Key::parse(key) {
+            records.all += 1;
+            records.in_test_format += usize::from(record::Entity::decode(value).expect("a record").is_test_format);
+        }
+        ControlFlow::Continue(())
+    });
+    scanned.expect("readable");
+    assert!(records.all > 0);
+    records
+}
+
 /// Selects the version for the node's next start, by its highest feature level.
 fn install(node: &mut Node, level: u32) {
-    node.flags.retain(|flag| !flag.starts_with("--feature-level-max"));
-    node.flags.extend((level != NEW).then(|| format!("--feature-level-max={level}")));
+    node.flags.retain(|flag| flag != "--test-feature-level");
+    node.flags.extend((level == NEW).then(|| "--test-feature-level".to_owned()));
 }
 
 async fn restart(cluster: &mut Cluster, number: usize, level: u32) {
@@ -184,7 +282,11 @@ async fn wait_group_levels(cluster: &Cluster, level: u32) {
 /// Waits for the gauges of a node whose upgrade is finalized.
 async fn wait_gauges(port: u16) {
     let meta_group = r#"raft_feature_level{group="1"}"#;
-    let gauges = [("cluster_feature_level", NEW), ("node_feature_level_min", OLD), ("node_feature_level_max", NEW)];
+    let gauges = [
+        ("cluster_feature_level", NEW),
+        ("node_feature_level_min", FEATURE_LEVEL_MIN),
+        ("node_feature_level_max", NEW),
+    ];
     for (name, level) in gauges.into_iter().chain([(meta_group, NEW)]) {
         until(name, RECOVERY_TIMEOUT, || async {
             let value = metric(port, name).await;

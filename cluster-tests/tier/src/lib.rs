@@ -41,8 +41,7 @@ const NEEDS: [&str; 2] = [include_str!("../../../scripts/needs.sh"), include_str
 /// - `in_memory`: requires leaders to stay in place. It keeps its data in memory if possible, because on a shared disk
 ///   one slow fsync can cost a leader its lease.
 /// - `slow`: takes more than about 30 s, so it is started first.
-/// - `no_rotation`: a `long` test that CI never runs, because its short form takes more than about 90 s or it needs
-///   the previous version.
+/// - `no_rotation`: a `long` test that CI never runs, because its short form takes more than about 90 s.
 /// - `current_thread`: an async test gets Tokio's current-thread runtime instead of the multi-threaded one. This flag
 ///   is not part of the name.
 ///

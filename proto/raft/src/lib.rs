@@ -16,7 +16,6 @@ pub mod record {
 impl record::GroupStatus {
     /// Returns whether the reporting replica has lost entries that it had acknowledged, and so does not vote.
     pub fn is_suspended(&self) -> bool {
-        // The second name is that of nodes that end at feature level 1.
-        matches!(self.role.as_str(), "suspended" | "quarantined")
+        self.role == "suspended"
     }
 }

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse,
 };
-use bristlecone_proto::{EntityKind, Feature, record};
+use bristlecone_proto::{EntityKind, record};
 use bristlecone_query::NAMESPACE_DIVISION;
 use tokio::time::Instant;
 
@@ -20,8 +20,7 @@ use super::{Frontend, Result};
 /// Where a request to pause, unpause, reset or update an activity goes.
 pub(super) struct CommandTarget {
     pub entity: EntityId,
-    /// Set if the request must be sent as one for a workflow's activities: the activity belongs to a workflow, or the
-    /// cluster is below [`Feature::Api164`].
+    /// Set if the activity belongs to a workflow.
     pub execution: Option<WorkflowExecution>,
 }
 
@@ -74,8 +73,7 @@ impl Frontend {
         }
         let execution = execution(workflow_id, command.activity_id, command.run_id);
         let entity = entity_id(&namespace.record, &execution.workflow_id);
-        let has_own_inputs = is_standalone && self.meta().has_feature(Feature::Api164);
-        Ok(CommandTarget { entity, execution: (!has_own_inputs).then_some(execution) })
+        Ok(CommandTarget { entity, execution: (!is_standalone).then_some(execution) })
     }
 
     /// Describes a standalone activity and adds the token for long polling its next change.

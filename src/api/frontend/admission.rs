@@ -183,7 +183,7 @@ impl Endpoint {
             call: Call { claims, ..call.clone() },
             memory: CallMemory::new(frontend.memory(), policy.priority),
             trace,
-            findings: Findings::new(meta.cluster.feature_level),
+            findings: Findings::default(),
             steps: Steps::All,
             may_be_moving: meta.moving_namespaces().next().is_some(),
         })
@@ -255,7 +255,7 @@ impl AdmittedCall {
             call: self.call.clone(),
             memory: self.memory(),
             trace: self.trace.clone(),
-            findings: std::mem::replace(&mut self.findings, Findings::new(self.frontend.meta().cluster.feature_level)),
+            findings: std::mem::take(&mut self.findings),
             steps: Steps::Checks,
             ..*self
         };
@@ -326,7 +326,7 @@ impl AdmittedCall {
             let is_strict = rpc.is_admin() && !rpc.requirement.is_read();
             let (namespace, client) = (name.unwrap_or_default(), &call.client_name);
             let screened = Screened { operation: rpc.name, namespace, client, is_strict };
-            Box::pin(frontend.screen(findings, message, screened)).await?;
+            frontend.screen(findings, message, screened)?;
         }
         let is_cli = call.is_cli();
         let adapt = |rejection| adapt(&frontend, rpc, is_cli, rejection);
@@ -420,9 +420,11 @@ impl CheckedCall {
 }
 
 impl Screen for AdmittedCall {
-    fn keeps(&mut self, field: &Seen<'_>) -> bool {
+    fn note(&mut self, field: &Seen<'_>) {
         // The decisions about known fields concern applications. An admin call may carry any stored history.
-        (field.is_known() && self.rpc.is_admin()) || self.findings.keeps(field)
+        if !(field.is_known() && self.rpc.is_admin()) {
+            self.findings.note(field);
+        }
     }
 
     fn cuts_causes(&self) -> bool {

@@ -190,8 +190,7 @@ impl Frontend {
     /// Returns by how many bytes a request may exceed its default limit, because a payload limit is raised. A request's
     /// namespace is not known until it has been read, so this is the same for all.
     pub fn extra_request_bytes(&self) -> usize {
-        let extra = self.dynamic().extra_payload_bytes();
-        if extra > 0 && self.meta().has_feature(bristlecone_proto::Feature::LargeRuns) { extra } else { 0 }
+        self.dynamic().extra_payload_bytes()
     }
 
     /// Returns a random UUID.

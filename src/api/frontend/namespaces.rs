@@ -15,7 +15,7 @@ use bristlecone_proto::temporal::api::namespace::v1::{
 };
 use bristlecone_proto::temporal::api::replication::v1::{ClusterReplicationConfig, NamespaceReplicationConfig};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceResponse;
-use bristlecone_proto::{EntityKind, Feature, record};
+use bristlecone_proto::{EntityKind, record};
 use prost_types::Duration;
 
 use super::{Frontend, Result, check, errors, search_attributes};
@@ -135,7 +135,6 @@ impl Frontend {
                     continue;
                 }
                 check_outcome_retention(&key, &value, &self.settings())?;
-                self.meta().require(Feature::RetentionByOutcome, "retention by outcome")?;
             }
             namespace.data.insert(key, value);
         }
@@ -145,11 +144,7 @@ impl Frontend {
     /// Builds a namespace's description. Workers enable features based on it.
     pub(super) fn describe_namespace(&self, namespace: &record::Namespace) -> DescribeNamespaceResponse {
         DescribeNamespaceResponse {
-            namespace_info: Some(info(
-                namespace,
-                &self.settings_of(&namespace.name),
-                self.meta().has_feature(Feature::Api164),
-            )),
+            namespace_info: Some(info(namespace, &self.settings_of(&namespace.name))),
             config: Some(config(namespace)),
             replication_config: Some(replication()),
             is_global_namespace: namespace.is_global,
@@ -231,7 +226,7 @@ pub(super) fn in_state(namespace: Arc<NamespaceEntry>, allowed: &[NamespaceState
     }
 }
 
-fn info(namespace: &record::Namespace, settings: &Settings, has_api_164: bool) -> NamespaceInfo {
+fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
     let (limits, frontend) = (&settings.core, &settings.frontend);
     let bytes = |limit: usize| i64::try_from(limit).unwrap_or(i64::MAX);
     NamespaceInfo {
@@ -256,11 +251,9 @@ fn info(namespace: &record::Namespace, settings: &Settings, has_api_164: bool) -
             workflow_pause: limits.pause_enabled,
             standalone_activities: frontend.standalone_activities,
             standalone_activity_start_delay: true,
-            standalone_activity_operator_commands: frontend.standalone_activities && has_api_164,
+            standalone_activity_operator_commands: frontend.standalone_activities,
             standalone_nexus_operation: frontend.standalone_operations,
-            standalone_nexus_operation_batch_operations: frontend.standalone_operations
-                && limits.batch_enabled
-                && has_api_164,
+            standalone_nexus_operation_batch_operations: frontend.standalone_operations && limits.batch_enabled,
             standalone_nexus_operation_nexus_handler_callbacks: frontend.standalone_operations,
             worker_poll_complete_on_shutdown: frontend.polls_end_at_shutdown,
         }),

@@ -28,7 +28,8 @@ impl Frontend {
         if schedule_id.is_empty() { Err(empty_id()) } else { Ok(found) }
     }
 
-    /// Like [`Self::schedule`], but accepts the empty id, with which version 0.1.0 created schedules.
+    /// Like [`Self::schedule`], but accepts the empty id, so that such a schedule can be deleted. A
+    /// cluster that was created below the baseline feature level may have one.
     pub(super) fn schedule_of_any_id(
         &self,
         namespace: &str,

@@ -30,8 +30,6 @@ const QUERY_STRING: &str = "query string";
 /// The fields of one request that the server does not act on. Each appears once, so its size is bounded by the table.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    /// The cluster's feature level when the call arrived.
-    feature_level: u32,
     rules: Vec<&'static Rule>,
     /// One unknown field of each message type, by the type's name. A field with a value takes precedence.
     unknown: BTreeMap<&'static str, Unknown>,
@@ -60,11 +58,6 @@ pub(super) struct Screened<'a> {
 }
 
 impl Findings {
-    /// Creates the findings for a request that is about to be checked.
-    pub(super) fn new(feature_level: u32) -> Self {
-        Self { feature_level, ..Self::default() }
-    }
-
     /// Notes a parameter of an HTTP request that sets no field. Proxies and browsers add some, so it is never rejected.
     pub(super) fn note_parameter(&mut self, name: &str) {
         self.unknown.insert(QUERY_STRING, Unknown { label: format!("{name:.64}"), has_value: false });
@@ -77,23 +70,18 @@ impl Findings {
 }
 
 impl Screen for Findings {
-    fn keeps(&mut self, field: &Seen<'_>) -> bool {
+    fn note(&mut self, field: &Seen<'_>) {
         if !field.is_known() {
             let (name, has_value) = (field.message.name(), !field.is_empty());
             if self.unknown.get(name).is_none_or(|known| has_value && !known.has_value) {
                 self.unknown.insert(name, Unknown { label: field.number.to_string(), has_value });
             }
-            // The decoder drops it.
-            return true;
+            return;
         }
-        let Some(rule) = TABLE.rule(field.message, field.number).filter(|_| !field.is_empty()) else { return true };
-        let is_too_new = rule.since.is_some_and(|feature| self.feature_level < feature.level());
-        let is_served = matches!(rule.treatment, Treatment::Honored | Treatment::Optional) && !is_too_new;
-        if !is_served && !self.rules.iter().any(|known| std::ptr::eq(*known, rule)) {
+        let Some(rule) = TABLE.rule(field.message, field.number).filter(|_| !field.is_empty()) else { return };
+        if !self.rules.iter().any(|known| std::ptr::eq(*known, rule)) {
             self.rules.push(rule);
         }
-        // A field that is essential stays, because the request is either rejected or found to be allowed after all.
-        !is_too_new || rule.treatment == Treatment::Honored
     }
 }
 
@@ -101,36 +89,24 @@ impl Frontend {
     /// Counts and logs the findings in a request of type `package`.`name`, and decides whether the call may go on.
     ///
     /// # Errors
-    /// - `INVALID_ARGUMENT`: the request has a field that the table rejects, or is strict and has an unknown field.
-    /// - `FAILED_PRECONDITION`: it has an essential field that needs a higher feature level.
-    /// - `UNAVAILABLE`: the node could not confirm the feature level.
-    pub(super) async fn screen(
-        &self,
-        findings: Findings,
-        (package, name): (&str, &str),
-        call: Screened<'_>,
-    ) -> Result<()> {
-        let is_strict = call.is_strict
-            || !findings.unknown.is_empty() && MessageType::named(package, name).is_some_and(|it| TABLE.is_strict(it));
+    /// `INVALID_ARGUMENT` if the request has a field that the table rejects, or is strict and has an unknown field.
+    pub(super) fn screen(&self, findings: Findings, (package, name): (&str, &str), call: Screened<'_>) -> Result<()> {
+        let is_marked_strict = || MessageType::named(package, name).is_some_and(|it| TABLE.is_strict(it));
+        let is_strict = !findings.unknown.is_empty() && (call.is_strict || is_marked_strict());
         self.report_unknown(&findings, is_strict, call)?;
         for rule in findings.rules {
             let field = rule.name.as_str();
-            match (rule.treatment, rule.since) {
-                (Treatment::Honored, None) => {}
-                (Treatment::Honored, Some(feature)) => {
-                    self.catch_up_unadmitted().await?;
-                    self.meta().require(feature, field).inspect_err(|_| count(field, "rejected"))?;
-                }
-                (Treatment::Rejected, _) => {
+            match rule.treatment {
+                Treatment::Honored => {}
+                Treatment::Rejected => {
                     count(field, "rejected");
                     return Err(invalid_argument(format!("{field} is not supported: {}", rule.reason)));
                 }
-                (Treatment::Hint, _) => {
+                Treatment::Hint => {
                     count(field, "hint");
                     tracing::debug!(field, operation = call.operation, "request field has no effect");
                 }
-                (Treatment::Ignored, _) => self.report(field, "ignored", rule.reason, call),
-                (Treatment::Optional, _) => self.report(field, "ignored", "the upgrade is not finalized", call),
+                Treatment::Ignored => self.report(field, "ignored", rule.reason, call),
             }
         }
         Ok(())
@@ -177,24 +153,23 @@ fn count(field: &'static str, treatment: &'static str) {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_base::memory::shape;
     use bristlecone_proto::temporal::api::common::v1::{FastForwardConfig, TimeSkippingConfig};
     use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
     use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest as Start;
-    use bristlecone_proto::{FEATURE_LEVEL_MAX, Message, Name};
-
-    use bristlecone_base::memory::shape;
+    use bristlecone_proto::{Message, Name};
 
     use super::*;
 
     /// Returns the request that the handler would get, and the names of the fields that were found.
-    fn screened(encoded: Vec<u8>, feature_level: u32) -> (Start, Vec<&'static str>) {
-        let mut findings = Findings::new(feature_level);
+    fn screened(encoded: Vec<u8>) -> (Start, Vec<&'static str>) {
+        let mut findings = Findings::default();
         let checked = shape::check_screened(Start::PACKAGE, Start::NAME, encoded.into(), &mut findings).unwrap();
         (Start::decode(checked.bytes).unwrap(), findings.rules.into_iter().map(|rule| rule.name.as_str()).collect())
     }
 
     #[test]
-    fn newer_fields_are_removed_or_reported_below_their_feature_level() {
+    fn only_fields_that_are_not_honored_are_reported() {
         let forward = FastForwardConfig { enable_fast_forward_propagation: true, ..Default::default() };
         let time_skipping_config =
             Some(TimeSkippingConfig { fast_forward_config: Some(forward), ..Default::default() });
@@ -202,22 +177,16 @@ mod tests {
         let whole = Start {
             propagated_nexus_serialization_context: Some(PropagatedSerializationContext::default()),
             eager_worker_control_task_queue: "q".into(),
-            ..essential.clone()
+            ..essential
         };
         let hint = "StartWorkflowExecutionRequest.eager_worker_control_task_queue";
-        assert_eq!(screened(whole.encode_to_vec(), FEATURE_LEVEL_MAX), (whole.clone(), vec![hint]));
-        let found = vec![
-            "FastForwardConfig.enable_fast_forward_propagation",
-            "StartWorkflowExecutionRequest.propagated_nexus_serialization_context",
-            hint,
-        ];
-        assert_eq!(screened(whole.encode_to_vec(), 2), (essential, found));
+        assert_eq!(screened(whole.encode_to_vec()), (whole, vec![hint]));
     }
 
     #[test]
     fn a_field_with_its_default_value_is_not_reported() {
         // The field `eager_worker_control_task_queue`, with an empty string.
-        assert_eq!(screened(vec![0x82, 0x02, 0], FEATURE_LEVEL_MAX), (Start::default(), Vec::new()));
+        assert_eq!(screened(vec![0x82, 0x02, 0]), (Start::default(), Vec::new()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use bristlecone_base::memory::{Charge, Priority, Tenant};
 use bristlecone_engine::shard::{DueRuns, Shard, ShardContext, Shards};
-use bristlecone_proto::Feature;
 use bristlecone_proto::record::Namespace;
 use bristlecone_storage::state::{Error, StateStore};
 use futures::StreamExt;
@@ -129,10 +128,6 @@ impl Archiver {
     async fn open(&self, namespace: &Namespace, uri: &str) -> crate::Result<Archive> {
         let store = self.locations.open(uri, &namespace.id).await?;
         let keys = self.locations.keys();
-        if keys.is_some() {
-            let allowed = self.ctx.metadata.view().require(Feature::LeastPrivilege, "encrypting an archive");
-            allowed.map_err(|rejection| crate::Error::Invalid(rejection.message))?;
-        }
         let archive = Archive::new(store, self.ctx.tasks.clone(), &namespace.id).with_keys(keys);
         let key = (namespace.id.clone(), uri.to_owned());
         let is_described = self.described.lock().get(&key) == Some(&namespace.version);

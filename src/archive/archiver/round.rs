@@ -16,7 +16,6 @@ use bristlecone_engine::shard::{CallError, Floors, Shard};
 use bristlecone_machine::ArchiveParts;
 use bristlecone_objects as objects;
 use bristlecone_objects::{BlobUri, OBJECT_BYTES_MAX};
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{Archived, EntityId, Input, input};
 use bristlecone_proto::record::{Namespace, Visibility};
@@ -122,8 +121,7 @@ impl<'a> Round<'a> {
     async fn upload_history(&self, archive: &Archive, candidate: Candidate) -> Option<Candidate> {
         let mut upload = HistoryUpload::new(candidate.identity());
         let Candidate { run, mut closed } = candidate;
-        let has_parts =
-            closed.history_bytes > 2 * PART_BYTES && self.archiver.ctx.metadata.view().has_feature(Feature::LargeRuns);
+        let has_parts = closed.history_bytes > 2 * PART_BYTES;
         let part_bytes = if has_parts { PART_BYTES } else { usize::MAX };
         while !self.upload_part(archive, (&run, &closed), &mut upload, part_bytes).await? {}
         (closed.archived.history, closed.is_uploaded) = (true, true);

@@ -8,7 +8,6 @@ use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_machine::reply;
 use bristlecone_machine::time::nanos;
-use bristlecone_proto::Feature;
 use bristlecone_proto::backup::{CloseGates, Flush, call};
 use bristlecone_proto::raft::GroupStatus;
 use futures::future::join_all;
@@ -31,8 +30,7 @@ impl BackupAgent {
     pub async fn flush(&self, ending: &[GroupStatus]) {
         let (view, deadline) = (self.ctx.meta.view(), Instant::now() + FLUSH_TIMEOUT);
         let has_base = view.backup.progress.as_ref().is_some_and(|progress| progress.base.is_some());
-        let is_understood = view.has_feature(Feature::BackupVerification) || self.members() == [self.ctx.me];
-        if !(is_continuous(&view.backup) && has_base && is_understood) {
+        if !(is_continuous(&view.backup) && has_base) {
             return;
         }
         let pauses = ending.iter().flat_map(|shard| &shard.voters).collect::<BTreeSet<_>>().into_iter().map(|voter| {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bristlecone_engine::metadata::group_name;
 use bristlecone_machine::time::{nanos, timestamp};
-use bristlecone_proto::Feature;
 use bristlecone_proto::backup::{BaseProgress, GroupPosition, Point, Reply, ShipLog, ShippedLog, call};
 use bristlecone_storage::planted;
 use futures::StreamExt;
@@ -49,33 +48,18 @@ impl Session<'_> {
 
     /// Gives this session its writer id. It is saved before it is used, so later coordinators know it as their own.
     async fn register_writer(&self) {
-        if self.has_writers() && self.read(Catalog::writer) == 0 {
+        if self.read(Catalog::writer) == 0 {
             let id = (self.agent.context().entropy.next() as u64).max(1);
             self.update(|catalog| catalog.add_writer(id, &self.state()));
             self.until_state(|state| state.progress.as_ref().is_some_and(|it| it.writers.contains(&id))).await;
         }
     }
 
-    fn has_writers(&self) -> bool {
-        self.agent.context().meta.view().has_feature(Feature::BackupVerification)
-    }
-
-    /// Records it if another copy of this cluster has stored the newest point. Without writer ids, it then waits for
-    /// them, because the two logs would mix and make the points of both copies unusable.
+    /// Records it if another copy of this cluster has stored the newest point.
     async fn look_for_copy(&self) -> Attempt {
         let Some(id) = self.find_foreign_point().await? else { return Ok(()) };
         tracing::warn!(point = id, "another copy of this cluster has stored a restore point");
         self.update(|catalog| catalog.note_foreign_point(id.clone(), self.now()));
-        if !self.has_writers() {
-            let reason = format!(
-                "restore point {id} in {} has writes that this cluster lacks, so the cluster was started from older \
-                 copies of its disks; choose another destination with `bristlecone backup schedule --to`",
-                self.target.uri
-            );
-            self.note(Step::Log, Err(reason));
-            // Checking again would pass once new writes have overtaken the point.
-            self.until_state(|_| self.has_writers()).await;
-        }
         Ok(())
     }
 

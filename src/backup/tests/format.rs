@@ -7,7 +7,8 @@ use ring::digest::{SHA256, digest};
 use super::*;
 
 /// Two backups that a separate implementation wrote by following `docs/reference/formats.md`: one plain, and one
-/// encrypted with a key of all zeros. Never change them. Every later version must still restore them.
+/// encrypted with a key of all zeros. Never change them. Their points are below the baseline feature level, but a
+/// point at the baseline can need such objects, so every later version must still read them.
 const GOLDEN: &str = include_str!("golden.txt");
 
 #[tokio::test]
@@ -24,8 +25,24 @@ async fn golden_backups_restore() {
         let seven = 7_i64.to_le_bytes();
         let rows: [(&[u8], &[u8]); 3] = [(b"\0\x01a", &seven), (b"\0\x02b", &seven), (b"\xff\xfd\x60", b"cluster")];
         let rows = rows.map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        assert_eq!(restore(&repository, &point).await.unwrap(), rows);
+        let old: Point = repository.get_message(&point.key()).await.unwrap();
+        let upgraded = repository.put_point(&Point { feature_level: FEATURE_LEVEL_MIN, ..old }).await.unwrap();
+        assert_eq!(restore(&repository, &upgraded).await.unwrap(), rows);
     }
+}
+
+#[tokio::test]
+async fn a_point_below_the_baseline_is_refused_before_anything_is_written() {
+    let mut source = Source::new(None);
+    let (base, _) = source.backup().await;
+    source.advance(SECOND);
+    let old = source.put_point(&Point { feature_level: FEATURE_LEVEL_MIN - 1, ..source.current_point(&base) }).await;
+    let before = source.names("");
+    let error = restore(&source.repository, &old).await.unwrap_err();
+    assert!(matches!(error, Error::TooOld { .. }) && error.to_string().contains("take a new backup"), "{error}");
+    let leased = source.repository.with_lease(&old, async {}, |()| false).await;
+    assert!(matches!(leased, Err(Error::TooOld { .. })));
+    assert_eq!(source.names(""), before);
 }
 
 #[test]

@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use bristlecone_machine::time::timestamp;
 use bristlecone_objects::{Keys, frame};
 use bristlecone_objects::{ModelBlobs, Stores};
-use bristlecone_proto::Message;
 use bristlecone_proto::backup::{Base, GroupBase, LogSegment, Point};
 use bristlecone_proto::raft::{self, Cursor, Extent, GroupState, LogId};
+use bristlecone_proto::{FEATURE_LEVEL_MIN, Message};
 use bristlecone_raft::{Replay, extent_keys};
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks, UnixNanos};
 use bristlecone_storage::state::keys::{self, META_SLOT, SLOTS};
@@ -168,7 +168,7 @@ impl Source {
         Point {
             cluster_id: "c".into(),
             time: Some(timestamp(self.clock.wall())),
-            feature_level: 1,
+            feature_level: FEATURE_LEVEL_MIN,
             base_id: base_id.clone(),
             manifest_id: manifest_id.clone(),
             groups: [META, SHARD].map(|extent| position(&self.store, extent.group_id).unwrap()).to_vec(),

@@ -9,7 +9,7 @@
 //! - replaces the tail of a long chain of failure causes with a note (Temporal accepts any depth, so rejecting it would
 //!   make a worker's completion fail permanently);
 //! - rejects any other nesting deeper than `DEPTH_MAX`;
-//! - shows each field to a [`Screen`], which may remove it.
+//! - shows each field to a [`Screen`].
 //!
 //! Messages packed into an `Any` are checked too, because the state machine decodes them. New RPCs and fields are
 //! covered automatically.
@@ -46,7 +46,7 @@ type Result<T> = std::result::Result<T, Rejection>;
 /// A request that is safe to decode.
 #[derive(Debug)]
 pub struct Checked {
-    /// The encoded request; the original bytes unless causes or fields were dropped.
+    /// The encoded request; the original bytes unless causes were dropped.
     pub bytes: Bytes,
     /// Estimated heap size of the decoded request, including the encoded bytes that it points into.
     pub decoded_bytes: usize,
@@ -54,8 +54,8 @@ pub struct Checked {
 
 /// Sees every field of a request, at any depth, before the request is decoded.
 pub trait Screen {
-    /// Returns whether the field stays in the request. Removing one copies the messages that enclose it.
-    fn keeps(&mut self, field: &Seen<'_>) -> bool;
+    /// Takes note of one occurrence of a field.
+    fn note(&mut self, field: &Seen<'_>);
 
     /// Returns whether a long chain of failure causes is cut short. Otherwise it counts like any other nesting.
     fn cuts_causes(&self) -> bool {
@@ -63,11 +63,9 @@ pub trait Screen {
     }
 }
 
-/// Keeps every field.
+/// Ignores every field.
 impl Screen for () {
-    fn keeps(&mut self, _: &Seen<'_>) -> bool {
-        true
-    }
+    fn note(&mut self, _: &Seen<'_>) {}
 }
 
 /// One occurrence of a field in an encoded request.
@@ -218,12 +216,7 @@ impl Scan<'_> {
             let (number, content) = next_field(&mut rest).ok_or(Fault::Malformed)?;
             let (field, encoded) = (shape.field(number), start.get(..start.len() - rest.len()).unwrap_or_default());
             let seen = Seen { message: MessageType(shape.index), number, content: field.map(|it| it.content), encoded };
-            let preceding = uncopied.get(..uncopied.len() - start.len()).unwrap_or_default();
-            if !self.screen.keeps(&seen) {
-                rewritten.get_or_insert_default().extend_from_slice(preceding);
-                uncopied = rest;
-                continue;
-            }
+            self.screen.note(&seen);
             let Some(field) = field else { continue };
             self.charge(field, content.unwrap_or_default().len(), number != previous)?;
             previous = number;
@@ -242,7 +235,7 @@ impl Scan<'_> {
             };
             if let Some(replacement) = replacement {
                 let out = rewritten.get_or_insert_default();
-                out.extend_from_slice(preceding);
+                out.extend_from_slice(uncopied.get(..uncopied.len() - start.len()).unwrap_or_default());
                 encode_key(number, WireType::LengthDelimited, out);
                 encode_varint(replacement.len() as u64, out);
                 out.extend(replacement);

@@ -90,7 +90,7 @@ pub(crate) fn byte_progress(total: Option<u64>) -> anyhow::Result<(ProgressBar, 
     Ok((bar, Arc::new(move |bytes| advanced.inc(bytes))))
 }
 
-/// Returns what `point` says about its cluster. That is nothing if it is unreadable, or from an earlier version.
+/// Returns what `point` says about its cluster. That is nothing if it is unreadable.
 pub(super) async fn description(repository: &Repository, point: Option<&PointRef>) -> Option<ClusterDescription> {
     repository.read_point(point?).await.ok()?.cluster
 }

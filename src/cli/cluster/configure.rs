@@ -49,7 +49,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if change != ConfigurePlacement::default() {
         return apply(&args.target, change).await;
     }
-    // The status needs no quorum, no admin role and no finalized upgrade.
+    // The status needs no quorum and no admin role.
     let cluster = args.target.status().await?.cluster.unwrap_or_default();
     print_settings(args.target.output, cluster.replication_factor, &settings(&cluster));
     Ok(Outcome::Done)

@@ -16,8 +16,6 @@ pub const REMOVABLE_AFTER: Duration = Duration::from_secs(300);
 
 /// Returns for how long the reporting nodes are known not to have heard from `node`.
 pub fn silence<'a>(reports: impl Iterator<Item = &'a NodeStatus> + Clone, node: u64) -> Duration {
-    // An older version does not report whom it has heard from.
-    let reports = reports.filter(|report| !report.last_seen_ms.is_empty());
     let last_seen = reports.clone().filter_map(|report| report.last_seen_ms.get(&node).copied()).min();
     let uptime = || reports.filter_map(|report| Duration::try_from(report.uptime?).ok()).max();
     last_seen.map(Duration::from_millis).or_else(uptime).unwrap_or_default()

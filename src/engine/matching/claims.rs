@@ -133,7 +133,7 @@ impl Queues {
 
     async fn send_claims(self, node: u64) {
         let mut unsent = self.inner.claims.lock().unsent.remove(&node).unwrap_or_default().into_iter();
-        let can_batch = node != self.inner.me && self.inner.members.read().topology.is_some();
+        let can_batch = node != self.inner.me;
         let mut requests = FuturesUnordered::new();
         while !unsent.as_slice().is_empty() {
             let matches = unsent.by_ref().take(if can_batch { BATCH_MAX } else { 1 }).collect();

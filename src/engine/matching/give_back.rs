@@ -77,9 +77,8 @@ impl Queues {
         delivered.push_back((now, poll_id, back));
     }
 
-    /// Recovers the tasks that may have been lost with a connection to `node`. `can_ask` says whether the cluster's
-    /// feature level has `check_deliveries`.
-    pub(super) fn check_unconfirmed(&self, node: u64, can_ask: bool) {
+    /// Recovers the tasks that may have been lost with a connection to `node`.
+    pub(super) fn check_unconfirmed(&self, node: u64) {
         let delivered = self.inner.delivered.lock().remove(&node).unwrap_or_default();
         let mut starts = Vec::new();
         for (_, poll_id, back) in delivered.into_iter().filter(|(at, ..)| at.elapsed() <= DELIVERY_CONFIRM_TIME) {
@@ -95,7 +94,7 @@ impl Queues {
         self.inner.tasks.spawn(async move {
             let deadline = Instant::now() + CHECK_TIMEOUT;
             for batch in starts.chunks(CHECK_BATCH) {
-                let is_checked = is_stopping || (can_ask && queues.request_check(node, batch, deadline).await);
+                let is_checked = is_stopping || queues.request_check(node, batch, deadline).await;
                 if !is_checked || planted!(DeliveriesNotChecked) {
                     for delivery in batch {
                         queues.undo_soft_start(delivery);

@@ -33,7 +33,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_machine::time::nanos;
-use bristlecone_proto::Feature;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
     ClaimResult, Deliver, DescribeQueue, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription,
@@ -175,10 +174,7 @@ impl Queues {
                 Some(change) = connections.recv() => {
                     match change {
                         Change::Connected => {}
-                        Change::Lost(node) => {
-                            let can_ask = meta.borrow().has_feature(Feature::DeliveryChecks);
-                            self.check_unconfirmed(node, can_ask);
-                        }
+                        Change::Lost(node) => self.check_unconfirmed(node),
                         Change::Unsent(notices) => {
                             self.undo_unsent(notices);
                             continue;
@@ -231,7 +227,7 @@ impl Queues {
     }
 
     /// Sets the members' locations, and moves polls and offers to their new brokers.
-    fn set_topology(&self, topology: Option<rendezvous::Topology>) {
+    fn set_topology(&self, topology: rendezvous::Topology) {
         let mut members = self.inner.members.write();
         let may_move = members.topology != topology && members.brokers.len() > 1;
         members.topology = topology;
@@ -399,7 +395,7 @@ impl Queues {
     /// Returns the node that brokers a queue.
     pub fn broker_of(&self, queue: &QueueKey) -> u64 {
         let members = self.inner.members.read();
-        rendezvous::first(queue, &members.brokers, members.topology.as_ref()).unwrap_or(self.inner.me)
+        rendezvous::first(queue, &members.brokers, &members.topology).unwrap_or(self.inner.me)
     }
 
     /// Records that a sticky queue's worker has shut down, which moves its tasks to the normal queue immediately.

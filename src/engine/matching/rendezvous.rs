@@ -6,12 +6,9 @@
 //! 2. for an activity queue, being in another zone than the first choice of the workflow queue of the same name, and
 //!    then being another node. A busy name thus loads two nodes, and a failure interrupts only one of its queues;
 //! 3. the hash of the queue and the member.
-//!
-//! Until the cluster has `Feature::BrokerScaling`, only the hash counts.
 
 use std::collections::BTreeMap;
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::node::{QueueKey, TaskKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -19,7 +16,7 @@ use crate::metadata::MetaView;
 use crate::metadata::placement::Domains;
 
 /// The locations of all members, live or not, by node id.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Topology(BTreeMap<u64, Location>);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -30,23 +27,20 @@ struct Location {
 }
 
 /// Returns the one of the `live` members that ranks first for `queue`, or `None` if there are none.
-pub fn first(queue: &QueueKey, live: &[u64], topology: Option<&Topology>) -> Option<u64> {
+pub fn first(queue: &QueueKey, live: &[u64], topology: &Topology) -> Option<u64> {
     let own = seed(queue, queue.kind);
-    let avoided = topology
-        .filter(|_| queue.kind() == TaskKind::Activity)
-        .and_then(|topology| topology.first_for_workflows(queue));
+    let avoided = if queue.kind() == TaskKind::Activity { topology.first_for_workflows(queue) } else { None };
     live.iter().copied().max_by_key(|member| {
-        let location = topology.and_then(|topology| topology.0.get(member)).copied().unwrap_or_default();
+        let location = topology.0.get(member).copied().unwrap_or_default();
         let distance = avoided.map(|(node, zone)| (location.zone != zone, *member != node));
         (location.is_preferred, distance, score(own, *member))
     })
 }
 
 impl Topology {
-    /// Returns the topology in `view`, or `None` if the cluster's feature level does not allow its use.
-    pub fn of(view: &MetaView) -> Option<Self> {
-        let members = view.present_nodes();
-        view.has_feature(Feature::BrokerScaling).then(|| Self::new(members, &Domains::of(view)))
+    /// Returns the topology in `view`.
+    pub fn of(view: &MetaView) -> Self {
+        Self::new(view.present_nodes(), &Domains::of(view))
     }
 
     fn new(members: impl Iterator<Item = u64>, domains: &Domains) -> Self {
@@ -92,7 +86,7 @@ mod tests {
     }
 
     /// Returns the brokers of the workflow queue and the activity queue of one name.
-    fn brokers(name: u32, live: &[u64], topology: Option<&Topology>) -> [u64; 2] {
+    fn brokers(name: u32, live: &[u64], topology: &Topology) -> [u64; 2] {
         [TaskKind::Workflow, TaskKind::Activity].map(|kind| {
             let queue = QueueKey { namespace_id: "ns".into(), name: format!("q{name}"), kind: kind.into() };
             first(&queue, live, topology).expect("members")
@@ -101,11 +95,11 @@ mod tests {
 
     #[test]
     fn a_lost_member_moves_only_its_own_queues() {
-        for topology in [None, Some(topology(&[("", ""); 3], ""))] {
+        for topology in [Topology::default(), topology(&[("", ""); 3], "")] {
             let mut counts = [0u32; 4];
             for name in 0..3_000 {
-                let without = brokers(name, &[1, 2], topology.as_ref());
-                for (all, without) in brokers(name, &[1, 2, 3], topology.as_ref()).into_iter().zip(without) {
+                let without = brokers(name, &[1, 2], &topology);
+                for (all, without) in brokers(name, &[1, 2, 3], &topology).into_iter().zip(without) {
                     counts[usize::try_from(all).expect("small")] += 1;
                     assert!(all == 3 || all == without);
                 }
@@ -118,10 +112,9 @@ mod tests {
     fn the_queues_of_one_name_get_different_nodes_and_zones() {
         let (plain, zoned) = (topology(&[("", ""); 2], ""), topology(&[("", "a"), ("", "b")].repeat(2), ""));
         for name in 0..100 {
-            let [workflows, activities] = brokers(name, &[1, 2], Some(&plain));
+            let [workflows, activities] = brokers(name, &[1, 2], &plain);
             assert_ne!(workflows, activities);
-            assert_eq!(workflows, brokers(name, &[1, 2], None)[0], "the upgrade moves no workflow queue");
-            let [workflows, activities] = brokers(name, &[1, 2, 3, 4], Some(&zoned));
+            let [workflows, activities] = brokers(name, &[1, 2, 3, 4], &zoned);
             assert_ne!(workflows % 2, activities % 2);
         }
     }
@@ -130,9 +123,9 @@ mod tests {
     fn brokers_run_in_the_preferred_region_while_it_has_a_live_member() {
         let regions = topology(&[("east", "a"), ("east", "a"), ("west", "a"), ("north", "a")], "east");
         for name in 0..100 {
-            assert!(matches!(brokers(name, &[1, 2, 3, 4], Some(&regions)), [1, 2] | [2, 1]));
-            assert_eq!(brokers(name, &[2, 3, 4], Some(&regions)), [2, 2]);
-            assert_eq!(brokers(name, &[3], Some(&regions)), [3, 3]);
+            assert!(matches!(brokers(name, &[1, 2, 3, 4], &regions), [1, 2] | [2, 1]));
+            assert_eq!(brokers(name, &[2, 3, 4], &regions), [2, 2]);
+            assert_eq!(brokers(name, &[3], &regions), [3, 3]);
         }
     }
 }

@@ -39,15 +39,14 @@ pub(super) struct Members {
     pub live: Vec<u64>,
     /// The live members that have not withdrawn.
     pub brokers: Vec<u64>,
-    /// `None` until the cluster has `Feature::BrokerScaling`.
-    pub topology: Option<Topology>,
+    pub topology: Topology,
     /// The last time that a live member was seen in the withdrawn state, or `None` if that was not recent.
     departure: Option<Instant>,
 }
 
 impl Members {
     pub fn alone(me: u64) -> Self {
-        Self { live: vec![me], brokers: vec![me], topology: None, departure: None }
+        Self { live: vec![me], brokers: vec![me], topology: Topology::default(), departure: None }
     }
 }
 

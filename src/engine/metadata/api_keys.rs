@@ -7,7 +7,6 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::CreateApiKey;
 use bristlecone_proto::record::ApiKey;
@@ -66,9 +65,6 @@ pub(super) fn create(
     now: UnixNanos,
 ) -> Result<ApiKey, Rejection> {
     let key = request.key.unwrap_or_default();
-    if ["tasks", "metrics"].iter().any(|narrow| key.role.eq_ignore_ascii_case(narrow)) {
-        view.require(Feature::LeastPrivilege, "this role")?;
-    }
     match view.api_keys().get(&key.id) {
         Some(known) if known.digest != key.digest => {
             return Err(reply::plain(reply::code::ALREADY_EXISTS, format!("another API key has the id {}", key.id)));

@@ -200,15 +200,8 @@ fn delete_chunks(rows: &mut BatchBuilder, upload: &BaseProgress) {
 #[cfg(test)]
 mod tests {
     use bristlecone_proto::backup::{RequestRun, SaveProgress, Schedule};
-    use bristlecone_proto::record;
 
     use super::*;
-
-    fn view_at(feature_level: u32) -> MetaView {
-        let mut view = MetaView::default();
-        view.cluster = record::Cluster { feature_level, ..record::Cluster::default() };
-        view
-    }
 
     fn apply(view: &MetaView, kind: change::Kind) -> Result<MetaView, String> {
         let mut rows = BatchBuilder::new();
@@ -231,7 +224,7 @@ mod tests {
 
     #[test]
     fn progress_belongs_to_one_target_and_one_coordinator() {
-        let requested = apply(&view_at(1), run("a", "")).expect("accepted");
+        let requested = apply(&MetaView::default(), run("a", "")).expect("accepted");
         let revision = requested.backup.revision;
         let saved = apply(&requested, save(revision)).expect("accepted");
         assert!(apply(&saved, save(revision)).is_err(), "a second coordinator");
@@ -246,7 +239,7 @@ mod tests {
     #[test]
     fn a_run_cannot_redirect_the_schedule_or_drop_the_key() {
         let schedule = SetSchedule { target: target("a", "key"), schedule: Some(Schedule::default()) };
-        let view = apply(&view_at(1), change::Kind::SetSchedule(schedule)).expect("accepted");
+        let view = apply(&MetaView::default(), change::Kind::SetSchedule(schedule)).expect("accepted");
         assert!(apply(&view, run("b", "key")).expect_err("rejected").contains("one destination"));
         assert!(apply(&view, run("a", "")).expect_err("rejected").contains("--backup-key-file"));
     }

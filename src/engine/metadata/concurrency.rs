@@ -221,8 +221,8 @@ mod tests {
         Namespace { id: "n".into(), name: "shop".into(), ..Namespace::default() }
     }
 
-    fn cluster(feature_level: u32) -> MetaView {
-        let rows = bootstrap_rows(&Cluster { feature_level, ..Cluster::default() }, &Member::default(), &[]);
+    fn cluster() -> MetaView {
+        let rows = bootstrap_rows(&Cluster::default(), &Member::default(), &[]);
         let view = MetaView::default().after(1, &rows.finish().expect("small")).expect("own rows");
         apply(&view, Kind::PutNamespace(namespace())).expect("registered")
     }
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn only_a_real_change_gets_a_new_version() {
-        let mut view = cluster(1);
+        let mut view = cluster();
         for (queue_max, version) in [(5, 7), (5, 7), (6, 8)] {
             view = apply(&view, set("q", queue_max)).expect("set");
             let limit = view.concurrency_limits().get("n", "q").expect("stored");
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn the_limits_of_a_namespace_are_bounded_and_are_removed_with_it() {
         let add = |view: MetaView, number: usize| apply(&view, set(&number.to_string(), 1)).expect("set");
-        let view = (0..NAMESPACE_QUEUES_MAX).fold(cluster(1), add);
+        let view = (0..NAMESPACE_QUEUES_MAX).fold(cluster(), add);
         assert_eq!(apply(&view, set("another", 1)).err(), Some(code::RESOURCE_EXHAUSTED));
         let deleted = Namespace { state: NamespaceState::Deleted.into(), version: 1, ..namespace() };
         let view = apply(&view, Kind::PutNamespace(deleted)).expect("deleted");

@@ -5,12 +5,12 @@ use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::{AllocateNode, MetaReply, RenameNamespace, SetMemberState, UpdateQueueConfig, meta_call};
+use bristlecone_proto::record;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::NamespaceAlreadyExistsFailure;
 use bristlecone_proto::temporal::api::taskqueue::v1::{ConfigMetadata, RateLimitConfig, TaskQueueConfig};
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
-use bristlecone_proto::{Feature, record};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
@@ -269,7 +269,7 @@ fn undelete_namespace(
     if namespace.state() == NamespaceState::SoftDeleted {
         namespace.set_state(NamespaceState::Registered);
     }
-    namespace.restored = view.has_feature(Feature::Api164).then(|| timestamp(now));
+    namespace.restored = Some(timestamp(now));
     put_named(view, rows, namespace, name)
 }
 

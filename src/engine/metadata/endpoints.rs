@@ -6,7 +6,6 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::SetEndpointCallers;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
@@ -99,9 +98,8 @@ pub fn delete(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<(), 
 /// Sets the namespaces that may call an endpoint.
 ///
 /// # Errors
-/// The endpoint does not exist, or the feature level is too low.
+/// The endpoint does not exist.
 pub(super) fn set_callers(view: &MetaView, rows: &mut BatchBuilder, set: &SetEndpointCallers) -> Result<(), Rejection> {
-    view.require(Feature::LeastPrivilege, "limiting the callers of an endpoint")?;
     if !view.endpoints().contains_key(&set.endpoint_id) {
         return Err(reply::not_found("the Nexus endpoint was deleted"));
     }

@@ -56,6 +56,7 @@ pub(super) fn check_join(view: &MetaView, member: &record::Member) -> Result<(),
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::Feature;
     use bristlecone_proto::node::{AllocateNode, SetMemberState, meta_call};
     use bristlecone_proto::record::member::State;
 
@@ -104,6 +105,13 @@ mod tests {
         assert!(error.message.contains("node 1 (b)"), "{error:?}");
         let removed = set_state(&pair(), 1, State::Removed.into()).expect("removed");
         assert_eq!(raise_to(&removed, 1, &[0]).expect("a removed member does not count").cluster.feature_level, 1);
+    }
+
+    #[test]
+    fn a_feature_is_available_once_its_level_is_raised() {
+        let level = Feature::TestOnly.level();
+        let at = |level| raise_to(&pair(), level, &[0, 1]).expect("all are locked");
+        assert_eq!([level - 1, level].map(|level| at(level).has_feature(Feature::TestOnly)), [false, true]);
     }
 
     #[test]

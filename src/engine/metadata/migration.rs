@@ -7,7 +7,6 @@
 
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::{duration, nanos, timestamp};
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Cutover, Migration, Phase, Verification, finding};
 use bristlecone_proto::node::migration_change::{Advance, Begin, Kind};
@@ -41,8 +40,6 @@ impl Meta {
         kind: Kind,
         deadline: Instant,
     ) -> Result<Namespace, Rejection> {
-        // An older leader would not understand the call.
-        self.view().require(Feature::Migration, "a migration")?;
         let change = MigrationChange { namespace_id: namespace_id.to_owned(), attempt, kind: Some(kind) };
         let reply = self.call(meta_call::Kind::Migration(Box::new(change)), deadline).await?;
         Ok(reply.namespace.unwrap_or_default())
@@ -56,7 +53,6 @@ pub(super) fn change(
     change: MigrationChange,
     now: UnixNanos,
 ) -> Result<Namespace, Rejection> {
-    view.require(Feature::Migration, "a migration")?;
     let kind = match change.kind.ok_or_else(|| reply::not_understood("migration change"))? {
         Kind::Begin(request) => return begin(view, rows, request, now),
         Kind::BeginRestore(namespace) => return begin_restore(view, rows, namespace, now),

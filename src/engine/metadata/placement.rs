@@ -30,7 +30,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Move, Shard};
@@ -159,7 +158,7 @@ pub fn changes(view: &MetaView, observed: &Observed) -> Changes {
         view.shard(shard.group_id).is_some_and(|known| known.current_split == shard.current_split && **known != *shard)
     };
     Changes {
-        shards: shards.into_iter().map(|shard| stored_form(view, shard)).filter(is_changed).collect(),
+        shards: shards.into_iter().filter(is_changed).collect(),
         started: plan.started,
         abandoned: plan.abandoned,
         splits: sizing.splits,
@@ -195,19 +194,10 @@ pub(super) fn put(view: &MetaView, rows: &mut BatchBuilder, mut shard: Shard) ->
         return Err(reply::plain(reply::code::UNAVAILABLE, format!("shard {group} was changed concurrently; retry")));
     }
     if **known != shard {
-        shard.version += u64::from(view.has_feature(Feature::ReplicaMoves));
+        shard.version += 1;
         rows.put_row(META_SLOT, &Key::Shard { group }, &shard);
     }
     Ok(())
-}
-
-/// An older version knows no moves, and takes `replicas` for the planned voters. [`remaining_move`] finds the move
-/// again from those.
-fn stored_form(view: &MetaView, shard: Shard) -> Shard {
-    if view.has_feature(Feature::ReplicaMoves) {
-        return shard;
-    }
-    Shard { replicas: planned_voters(&shard).into_iter().collect(), current_move: None, ..shard }
 }
 
 fn new_move(source: Option<u64>, target: Option<u64>) -> Option<Move> {

@@ -9,7 +9,6 @@
 //! - One entry replaces the intent with both halves, so every view gives each slot to exactly one shard.
 
 use bristlecone_machine::reply;
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::{Cluster, Shard, Split};
 use bristlecone_storage::state::BatchBuilder;
@@ -26,7 +25,6 @@ pub const SHARDS_MAX: usize = 256;
 /// # Errors
 /// `FAILED_PRECONDITION` with the reason why it cannot be split.
 pub fn cut_of(view: &MetaView, shard: &Shard) -> Result<u32, Rejection> {
-    view.require(Feature::Splits, "splitting a shard")?;
     let slots = shard.end_slot.saturating_sub(shard.first_slot);
     let shards: usize = view.shards().map(|other| 1 + usize::from(other.current_split.is_some())).sum();
     let reason = if shard.current_split.is_some() {
@@ -114,8 +112,8 @@ mod tests {
         Shard { group_id: 2, generation: 1, end_slot: 1024, replicas: vec![1], ..Shard::default() }
     }
 
-    fn view_of(feature_level: u32, shards: &[Shard]) -> MetaView {
-        let cluster = Cluster { feature_level, next_group_id: 3, ..Cluster::default() };
+    fn view_of(shards: &[Shard]) -> MetaView {
+        let cluster = Cluster { next_group_id: 3, ..Cluster::default() };
         let rows = bootstrap_rows(&cluster, &Member::default(), shards).finish().expect("small");
         MetaView::default().after(1, &rows).expect("own rows")
     }
@@ -131,7 +129,7 @@ mod tests {
 
     #[test]
     fn repeated_calls_split_a_generation_once() {
-        let mut view = view_of(3, &[whole()]);
+        let mut view = view_of(&[whole()]);
         let (begin, finish) = (Kind::BeginSplit(whole()), Kind::FinishSplit(whole()));
         for call in [&finish, &begin, &begin, &finish, &finish, &begin] {
             view = apply(&view, call.clone()).expect("accepted");
@@ -150,11 +148,10 @@ mod tests {
         let moving = Shard { current_move: Some(Move { source: 1, target: 2 }), ..whole() };
         let many: Vec<_> = (2..).take(SHARDS_MAX).map(|group_id| Shard { group_id, ..whole() }).collect();
         for (view, reason) in [
-            (view_of(2, &[whole()]), "feature level 3"),
-            (view_of(3, &[moving]), "is moving"),
-            (view_of(3, &[Shard { end_slot: 1, ..whole() }]), "only one slot"),
-            (view_of(3, &many), "limit of 256 shards"),
-            (view_of(3, &[Shard { version: 1, ..whole() }]), "changed concurrently"),
+            (view_of(&[moving]), "is moving"),
+            (view_of(&[Shard { end_slot: 1, ..whole() }]), "only one slot"),
+            (view_of(&many), "limit of 256 shards"),
+            (view_of(&[Shard { version: 1, ..whole() }]), "changed concurrently"),
         ] {
             let message = apply(&view, Kind::BeginSplit(whole())).expect_err(reason);
             assert!(message.contains(reason), "{message}");
@@ -163,7 +160,7 @@ mod tests {
 
     #[test]
     fn an_intent_survives_other_changes_and_excludes_dropping_a_voter() {
-        let view = apply(&view_of(3, &[whole()]), Kind::BeginSplit(whole())).expect("accepted");
+        let view = apply(&view_of(&[whole()]), Kind::BeginSplit(whole())).expect("accepted");
         let put = |shard| apply(&view, Kind::PutShard(shard));
         assert!(put(whole()).is_err());
         assert!(put(Shard { current_split: None, ..record(&view, 2) }).is_err());

@@ -7,7 +7,6 @@
 use bristlecone_base::token::Tokens;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::ChangeTokenKey;
 use bristlecone_proto::record::{Cluster, OtherTokenKey};
@@ -35,7 +34,6 @@ pub(super) fn change(
     ChangeTokenKey { key, keep }: ChangeTokenKey,
     now: UnixNanos,
 ) -> Result<(), Rejection> {
-    view.require(Feature::LeastPrivilege, "rotating the token key")?;
     let mut cluster = view.cluster.clone();
     let known = cluster.other_token_keys.iter().find(|other| other.key == key).map(|other| other.expires);
     if key == cluster.token_key || known.flatten().is_some() {

@@ -14,7 +14,6 @@ use bristlecone_machine as machine;
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::backup::ClusterDescription;
-use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
@@ -108,21 +107,6 @@ impl MetaView {
     /// Returns whether the cluster has reached the feature level that allows it to use `feature`.
     pub fn has_feature(&self, feature: bristlecone_proto::Feature) -> bool {
         self.cluster.feature_level >= feature.level()
-    }
-
-    /// Checks that all members understand `feature`. `what` names the caller's request.
-    ///
-    /// # Errors
-    /// `FAILED_PRECONDITION` if the feature level is too low.
-    pub fn require(&self, feature: bristlecone_proto::Feature, what: &str) -> Result<(), Rejection> {
-        if self.has_feature(feature) {
-            return Ok(());
-        }
-        Err(machine::reply::failed_precondition(format!(
-            "{what} needs feature level {}, but the cluster is at level {}; run `bristlecone cluster upgrade finalize`",
-            feature.level(),
-            self.cluster.feature_level
-        )))
     }
 
     /// Returns whether the view has the cluster's initial metadata.

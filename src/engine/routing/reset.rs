@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bristlecone_base::memory;
 use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{
     EntityId, HistoryHead, Input, Origin, Reapply, Reply, Reset, Stage, StageProgress, StagedRun, input,
@@ -24,7 +25,6 @@ use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
-use bristlecone_proto::{Feature, Message};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Tasks, compute};
 use parking_lot::Mutex;
@@ -131,8 +131,7 @@ impl Resetter {
     async fn attempt(&mut self) -> Result<Reply> {
         let (history, entity) = (self.history.clone(), self.entity.clone());
         let request = self.reset.request.clone().unwrap_or_default();
-        let can_stage = self.router.meta().has_feature(Feature::LargeRuns);
-        let size = if can_stage { ChunkSize::of(self.chunk_events) } else { ChunkSize::WHOLE };
+        let size = ChunkSize::of(self.chunk_events);
         let mut reader = Reader::open(&history, &entity, &request, size, self.deadline).await?;
         if let Some(staged) = self.staged.clone() {
             return self.in_stages(&request, reader, staged).await;
@@ -148,11 +147,6 @@ impl Resetter {
         match self.send(self.reset.clone()).await {
             Err(rejection) if rejection.code == code::ABORTED => {}
             outcome => return outcome,
-        }
-        if !can_stage {
-            return Err(reply::invalid_argument(
-                "The events that the reset must copy and reapply are too large until the upgrade is finalized.",
-            ));
         }
         let source_run_id = reader.base_run_id().to_string();
         // The base run may not stay the current one.

@@ -16,7 +16,6 @@ use bristlecone_base::members::{ask_members, name_nodes};
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::time::{UnixNanos, nanos};
 use bristlecone_machine::versioning::version_or_empty;
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::SlotRange;
 use bristlecone_proto::node::listed_queue::State;
 use bristlecone_proto::node::{
@@ -53,14 +52,13 @@ impl NamespaceData {
     /// Returns a page of task queues, and the selection of the next page unless this is the last.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` below [`Feature::TaskQueueList`], `UNAVAILABLE` or `DEADLINE_EXCEEDED` if a shard or a
-    /// broker does not respond, and `RESOURCE_EXHAUSTED` if other lists keep the node busy until the deadline.
+    /// `UNAVAILABLE` or `DEADLINE_EXCEEDED` if a shard or a broker does not respond, and `RESOURCE_EXHAUSTED` if
+    /// other lists keep the node busy until the deadline.
     pub async fn task_queues(
         &self,
         selection: QueueSelection,
         deadline: Instant,
     ) -> Result<(Vec<ListedQueue>, Option<QueueSelection>)> {
-        self.router.meta().require(Feature::TaskQueueList, "listing task queues")?;
         let turn = timeout_at(deadline, self.queue_lists.acquire()).await;
         let _turn = turn.map_err(|_| overloaded("too many lists of task queues are in progress"))?;
         let mut listing = Listing::new(selection.clone());

@@ -15,9 +15,9 @@ use bristlecone_base::memory::{self, Budget, Charge, Priority, Tenant};
 use bristlecone_base::prometheus::Operation;
 use bristlecone_base::traces::{self, Span, attribute};
 use bristlecone_machine::reply;
+use bristlecone_proto::Message;
 use bristlecone_proto::node::{ListPage, Scan, VisibilityQuery, list_page, request, response};
-use bristlecone_proto::{Feature, Message};
-use bristlecone_query::{Check, Condition, Filter, STUCK, Value, WAITING_FOR};
+use bristlecone_query::{Check, Condition, Filter, Value};
 use bristlecone_storage::state::Read;
 use bristlecone_storage::state::keys::{SLOTS, Slot, slot_of};
 use bytes::Bytes;
@@ -63,7 +63,7 @@ impl VisibilityClient {
     ///
     /// # Errors
     /// `UNAVAILABLE` if a shard has no leader or its search times out, `RESOURCE_EXHAUSTED` if the memory budget is
-    /// used up, `FAILED_PRECONDITION` if an attribute needs a higher feature level, or `DEADLINE_EXCEEDED`.
+    /// used up, or `DEADLINE_EXCEEDED`.
     pub async fn list(
         &self,
         namespace_id: &str,
@@ -136,10 +136,6 @@ impl VisibilityClient {
         take: impl FnMut(ListPage) -> Result<()>,
         deadline: Instant,
     ) -> Result<()> {
-        // An older node does not know these attributes.
-        if let Some(name) = [STUCK, WAITING_FOR].into_iter().find(|name| !filter.probes_of(name).is_empty()) {
-            self.router.meta().require(Feature::StuckRuns, &format!("the search attribute {name}"))?;
-        }
         let only = filter.condition.as_ref().and_then(only_workflow_id).map(|id| slot_of(&list.namespace_id, id));
         let parts = divide(&self.router.meta(), only.map_or(slots::ALL, |slot| slot..slot + 1));
         let concurrency = (QUERY_FAN_OUT_BYTES / list.query.len().max(1)).min(parts.len()).max(1);

@@ -127,8 +127,7 @@ impl WorkflowClient {
     /// reset continues in the background. A repeated request continues where an interrupted one has stopped.
     ///
     /// # Errors
-    /// Fails as [`Router::call`] does, or with `UNAVAILABLE` if the history outruns each of ten attempts. Below feature
-    /// level 3, fails with `INVALID_ARGUMENT` if the new run does not fit into one step.
+    /// Fails as [`Router::call`] does, or with `UNAVAILABLE` if the history outruns each of ten attempts.
     pub async fn reset_workflow(
         &self,
         entity: &EntityId,

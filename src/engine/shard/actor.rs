@@ -26,11 +26,11 @@ use std::time::Duration;
 use bristlecone_base::memory::Charge;
 use bristlecone_machine as machine;
 use bristlecone_machine::input::Lane;
+use bristlecone_proto::Message;
 use bristlecone_proto::entity::{Wake, import, input};
 use bristlecone_proto::node::{Offer, VersionFilter};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
-use bristlecone_proto::{Feature, Message};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{UnixNanos, compute, next_tick};
 use bristlecone_storage::state::keys::Slot;
@@ -523,7 +523,7 @@ impl Actor {
             drop(respond.send(self.backlog.list(selection, self.slots.clone())));
         }
         if !planted!(OfferedOnce) {
-            if !wanted.all && wanted.confirmation && self.ctx.meta.borrow().has_feature(Feature::BrokerScaling) {
+            if !wanted.all && wanted.confirmation {
                 self.backlog.send_digests();
             } else if is_round {
                 self.backlog.reoffer();

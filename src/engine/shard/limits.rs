@@ -5,7 +5,7 @@
 //! A batch is closed once it reaches [`BatchLimits::full`] bytes. One step may add at most the maximum log entry size
 //! minus `2 * full` bytes. Whether a step fits therefore does not depend on the rest of its batch, and the batch always
 //! has space left for the rows that quarantine the step's entity. The last fifth of an entry is only for namespaces
-//! whose payload limit is raised, because nodes below feature level 3 do not accept such long entries.
+//! whose payload limit is raised.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::prometheus::Operation;
-use bristlecone_proto::FEATURE_LEVEL_MAX;
+use bristlecone_proto::FEATURE_LEVEL_TEST;
 use bristlecone_raft::{Decision, Epoch, Group, ProposeError, ReadError, RoundTrip, Split, Wait};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
@@ -71,7 +71,7 @@ impl Proposer {
     /// Raises the feature level of later decisions to the cluster's, and returns it. The result is higher than
     /// `cluster_level` if this node's metadata is older than an earlier leader's.
     pub fn raise_feature_level(&mut self, cluster_level: u32) -> u32 {
-        let wanted = if planted!(LevelUsedEarly) { FEATURE_LEVEL_MAX } else { cluster_level };
+        let wanted = if planted!(LevelUsedEarly) { FEATURE_LEVEL_TEST } else { cluster_level };
         self.feature_level = self.feature_level.max(wanted);
         self.feature_level
     }

@@ -9,9 +9,8 @@
 //! Each activity has a stamp, a counter that is copied into the tasks offered for it. Rescheduling the activity changes
 //! its stamp, which invalidates any task that was already offered.
 //!
-//! Standalone activities get these inputs only below feature level 3. Their own are in `standalone/operator.rs`.
+//! Standalone activities have their own commands, in `standalone/operator.rs`.
 
-use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -29,9 +28,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::{is_started, options};
 use crate::budget::MASK_PATHS_MAX;
-use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
+use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use crate::workflow::{fold, retry};
 use crate::{Step, reply, validate};
 
@@ -193,10 +191,6 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     if let Err(rejection) = check_copies(&draft, ids.len(), validate::encoded_len(given)) {
         return draft.reject(rejection);
     }
-    let delay = match new_start_delay(&draft, given, &paths) {
-        Ok(delay) => delay,
-        Err(rejection) => return draft.reject(rejection),
-    };
     let (now, limits) = (draft.now(), draft.ctx().limits);
     draft.begin_transition(&run_id);
     let mut last = None;
@@ -213,10 +207,6 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
             },
         };
         let mut reported = updated.clone();
-        if let Some(delay) = delay {
-            apply_start_delay(draft.run_mut(&run_id), id, delay, now);
-            reported.start_delay = draft.run(&run_id).head.standalone.as_ref().and_then(|known| known.start_delay);
-        }
         change(&mut draft, &run_id, id, |activity| {
             if activity.original_options.is_none() {
                 activity.original_options = Some(current_options(activity));
@@ -248,35 +238,6 @@ fn check_copies(draft: &Draft<'_>, activities: usize, bytes: usize) -> Result<()
     Err(reply::invalid_argument(format!(
         "storing {bytes} bytes with each of {activities} activities exceeds the mutable state size limit of {limit}"
     )))
-}
-
-/// Returns the new start delay in nanoseconds, if this is a standalone activity and the mask includes the field.
-fn new_start_delay(
-    draft: &Draft<'_>,
-    given: Option<&ActivityOptions>,
-    paths: &BTreeSet<String>,
-) -> Result<Option<i64>, Rejection> {
-    let named = paths.contains("startDelay") && draft.id().kind().is_standalone_activity();
-    let Some(given) = given.filter(|_| named) else { return Ok(None) };
-    let delay = validate::duration(given.start_delay.as_ref())
-        .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;
-    Ok(Some(duration_nanos(delay.as_ref())))
-}
-
-/// Moves a standalone activity's first attempt to `delay` after the run's start, or to now if that time has passed.
-/// Timeouts count from the new time. Does nothing once a worker has started an attempt.
-fn apply_start_delay(run: &mut Run, scheduled_event_id: i64, delay: i64, now: UnixNanos) {
-    let start = run.start_time;
-    let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
-    let first = activity.first_scheduled_time.as_ref().map_or(start, nanos);
-    let at = start.saturating_add(delay).max(first.min(now));
-    let has_started = is_started(activity) || activity.last_attempt_complete_time.is_some();
-    if has_started || at == first {
-        return;
-    }
-    activity.first_scheduled_time = Some(timestamp(at));
-    activity.scheduled_time = activity.first_scheduled_time;
-    run.head.standalone.get_or_insert_default().start_delay = (at > start).then(|| duration(at.saturating_sub(start)));
 }
 
 /// Returns the id of the open run and the scheduled event ids of the selected activities. Rejects an empty selection.

@@ -36,7 +36,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
-use bristlecone_proto::{EntityKind, Feature, record};
+use bristlecone_proto::{EntityKind, record};
 
 use super::start as attempt;
 use crate::callback::{self, Subject};
@@ -93,7 +93,7 @@ pub(crate) fn latest(run: &Run) -> Option<&record::Activity> {
 
 /// Records the worker that has started an attempt, if the run is a standalone activity. The transition must have begun.
 pub(super) fn note_poll(draft: &mut Draft<'_>, run_id: &str, poll: &Poll) {
-    if let Some(stored) = stored_at_level_3(draft, run_id) {
+    if let Some(stored) = stored_mut(draft, run_id) {
         stored.last_worker = poll.worker.as_deref().cloned();
     }
 }
@@ -101,14 +101,14 @@ pub(super) fn note_poll(draft: &mut Draft<'_>, run_id: &str, poll: &Poll) {
 /// Records the authenticated caller that reports on an attempt, if the run is a standalone activity. The transition
 /// must have begun.
 pub(super) fn note_report(draft: &mut Draft<'_>, run_id: &str) {
-    if let Some((principal, stored)) = draft.principal().zip(stored_at_level_3(draft, run_id)) {
+    if let Some((principal, stored)) = draft.principal().zip(stored_mut(draft, run_id)) {
         stored.last_worker.get_or_insert_default().principal = Some(principal.clone());
     }
 }
 
-/// Returns a standalone activity's state for a change to the fields that need [`Feature::Api164`].
-fn stored_at_level_3<'d>(draft: &'d mut Draft<'_>, run_id: &str) -> Option<&'d mut record::Standalone> {
-    if !draft.id().kind().is_standalone_activity() || !draft.ctx().has_feature(Feature::Api164) {
+/// Returns a standalone activity's state for a change, or `None` for a workflow.
+fn stored_mut<'d>(draft: &'d mut Draft<'_>, run_id: &str) -> Option<&'d mut record::Standalone> {
+    if !draft.id().kind().is_standalone_activity() {
         return None;
     }
     draft.run_mut(run_id).head.standalone.as_deref_mut()
@@ -160,7 +160,7 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
     draft.create_run(new_run(request, &command, &run_id, request_id.clone()));
     schedule(&mut draft, request, &command, &run_id);
     let principal = draft.principal();
-    if let Some(stored) = stored_at_level_3(&mut draft, &run_id) {
+    if let Some(stored) = stored_mut(&mut draft, &run_id) {
         stored.started_by = principal.cloned();
     }
     if request.request_eager_execution {
@@ -179,8 +179,7 @@ fn may_start_eagerly(
     command: &ScheduleActivityTaskCommandAttributes,
 ) -> bool {
     let (ctx, queue) = (draft.ctx(), command.task_queue.as_ref().map_or("", |queue| &queue.name));
-    ctx.has_feature(Feature::Api164)
-        && ctx.limits.eager_activities
+    ctx.limits.eager_activities
         && duration_nanos(request.start_delay.as_ref()) == 0
         && !ctx.namespaces.has_dispatch_limit(&draft.id().namespace_id, queue)
         && routing::target(draft, TaskKind::Activity, queue, "").version.is_empty()
@@ -327,7 +326,8 @@ fn validate_request(
     validate::search_attributes::check(request.search_attributes.as_ref(), ctx).map_err(invalid)?;
     validate::search_attributes::check_size(request.search_attributes.as_ref(), ctx.limits).map_err(invalid)?;
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
-    validate::serialization_context(&mut request.propagated_nexus_serialization_context, ctx).map_err(invalid)?;
+    validate::serialization_context(request.propagated_nexus_serialization_context.as_ref(), ctx.limits)
+        .map_err(invalid)?;
     callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Activity, ctx)?;
     if request.id_reuse_policy != request.id_reuse_policy() as i32 {
         return Err(reply::invalid_argument(format!("unsupported ID reuse policy: {}", request.id_reuse_policy)));

@@ -5,13 +5,12 @@
 //! [`crate::Row::ArchiveDue`] row until the archiver reports it with [`Archived`], or until it is deleted.
 //!
 //! An archive can lose what it once had. So a run becomes due again when its retention ends, and it is the archiver's
-//! report that purges it. Below [`Feature::Rearchival`], this happens only to a run that was never archived, and the
-//! next sweep purges it.
+//! report that purges it.
 //!
 //! As in Temporal, standalone activities are not archived. Schedules have no history to archive.
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::Archived;
-use bristlecone_proto::{EntityKind, Feature};
 
 use crate::entity::draft::Draft;
 use crate::{Run, Step, reply};
@@ -55,9 +54,7 @@ pub(crate) fn needs_archival(draft: &Draft<'_>, run_id: &str) -> bool {
 
 /// Returns whether the archiver must look for an expired run in the archive before the run is purged.
 pub(crate) fn checks_before_purge(draft: &Draft<'_>) -> bool {
-    draft.id().kind() == EntityKind::Workflow
-        && draft.ctx().has_feature(Feature::Rearchival)
-        && draft.ctx().namespace.archives.any()
+    draft.id().kind() == EntityKind::Workflow && draft.ctx().namespace.archives.any()
 }
 
 /// Gives a closed run a new due row. Changes to the run must have begun.

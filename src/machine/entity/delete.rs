@@ -47,16 +47,13 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     if draft.get(&purge.run_id).is_none_or(|run| run.is_running() || is_kept(run)) {
         return draft.unchanged(reply::done());
     }
-    let is_checked_first = archival::checks_before_purge(&draft);
-    if !is_checked_first && !archival::needs_archival(&draft, &purge.run_id) {
+    if !archival::checks_before_purge(&draft) {
         draft.purge(&purge.run_id);
     } else if draft.run(&purge.run_id).head.archive_due == 0 {
         draft.begin_quietly(&purge.run_id);
         archival::make_due(&mut draft, &purge.run_id);
-        if is_checked_first {
-            let retention = draft.ctx().namespace.retention_of(draft.run(&purge.run_id).head.status());
-            draft.run_mut(&purge.run_id).head.expired_retention = retention;
-        }
+        let retention = draft.ctx().namespace.retention_of(draft.run(&purge.run_id).head.status());
+        draft.run_mut(&purge.run_id).head.expired_retention = retention;
     } else {
         return draft.unchanged(reply::done());
     }

@@ -35,6 +35,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cell::Cell;
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send, input};
 use bristlecone_proto::record;
@@ -43,7 +44,6 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::sdk::v1::{EventGroupMarker, UserMetadata};
-use bristlecone_proto::{EntityKind, Feature};
 
 use crate::activity::standalone;
 use crate::context::StepContext;
@@ -607,14 +607,11 @@ impl<'a> Draft<'a> {
         for run_id in touched {
             self.end_updates(&run_id);
             crate::callback::trigger(self, &run_id);
-            let marks_stuck = self.ctx.has_feature(Feature::StuckRuns);
             let old_status = self.before.runs.get(&run_id).map_or(0, |run| run.head.status);
             let callbacks = crate::stuck::of_callbacks(&self.entity.due_callbacks, &run_id);
             let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);
-            if marks_stuck {
-                crate::stuck::update(run, old_status, callbacks);
-            }
+            crate::stuck::update(run, old_status, callbacks);
             fold::activity::update_pause_info_if_changed(run);
             admission::update_attribute(run);
             pages::drop_stale(run);
@@ -627,11 +624,9 @@ impl<'a> Draft<'a> {
 
     /// Keeps a run's signal request ids and completed updates from filling its state; see `entity/cold.rs`.
     fn move_out_ids(&mut self, run_id: &str) {
-        if self.ctx.has_feature(Feature::LargeRuns) {
-            let resident_max = self.ctx.limits.resident_ids_max;
-            let (run, writing) = self.run_and_history(run_id);
-            writing.cold = cold::move_out(run, resident_max);
-        }
+        let resident_max = self.ctx.limits.resident_ids_max;
+        let (run, writing) = self.run_and_history(run_id);
+        writing.cold = cold::move_out(run, resident_max);
     }
 
     fn seal(mut self, reply: Reply) -> Step {

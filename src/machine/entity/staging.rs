@@ -22,9 +22,9 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{Rejection, Reply, Stage, StageProgress};
+use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_proto::{Feature, record};
 
 use crate::entity::draft::Draft;
 use crate::time::{NANOS_PER_MS, UnixNanos};
@@ -38,10 +38,6 @@ const STALLED_NANOS: i64 = 10_000 * NANOS_PER_MS;
 
 /// Handles `Stage`. Idempotent.
 pub(crate) fn stage(mut draft: Draft<'_>, input: &Stage) -> Step {
-    if !draft.ctx().has_feature(Feature::LargeRuns) {
-        let message = "the shard has not learned of the cluster's feature level yet; retry";
-        return draft.reject(reply::plain(reply::code::UNAVAILABLE, message));
-    }
     if input.run_id.is_empty() {
         return begin(draft, input);
     }

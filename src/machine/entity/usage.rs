@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! Each run and schedule records in its head what it has added to the counters, and its deletion subtracts that.
-//! One that was written before the counters existed has added nothing, and is counted from its next change on.
+//! One from below the baseline feature level may have added nothing, and is counted from its next change on.
 
 use core::ops::{Add, AddAssign, Sub};
 

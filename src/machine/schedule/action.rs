@@ -26,7 +26,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelWorkflowExecutionRequest, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
     TerminateWorkflowExecutionRequest,
 };
-use bristlecone_proto::{Feature, Message, record};
+use bristlecone_proto::{Message, record};
 use jiff::Timestamp;
 
 use super::{Missed, advance};
@@ -295,13 +295,13 @@ fn is_for_run(message: &ScheduledClosed, first_run_id: &str) -> bool {
 
 /// Handles the reply to a `ScheduledStart`.
 pub(crate) fn started(draft: &mut Draft<'_>, message: &ScheduledStart, outcome: &Result<ReplyKind, Rejection>) {
-    let (now, counts_streaks) = (draft.now(), draft.ctx().has_feature(Feature::StuckRuns));
+    let now = draft.now();
     let Some(schedule) = draft.schedule_mut() else { return };
     let Some(starting) = take_starting(&mut schedule.head, message.action) else { return };
     if let Ok(ReplyKind::Start(response)) = outcome {
         record_start(&mut schedule.head, starting, &response.run_id, now);
     } else {
-        if counts_streaks && let Err(rejection) = outcome {
+        if let Err(rejection) = outcome {
             schedule.head.rejected_starts = schedule.head.rejected_starts.saturating_add(1);
             schedule.head.last_rejection = rejection.message.chars().take(REJECTION_CHARS_MAX).collect();
         }
@@ -372,7 +372,7 @@ fn record_start(head: &mut record::ScheduleHead, starting: record::ScheduleStart
 
 /// Records a workflow's outcome, applies `pause_on_failure`, and keeps the result or failure for the next run.
 fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
-    let (now, counts_streaks) = (draft.now(), draft.ctx().has_feature(Feature::StuckRuns));
+    let now = draft.now();
     let Some(execution) = &message.execution else { return };
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
@@ -387,7 +387,7 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
     }
     match message.status() {
         Status::Completed => head.failed_runs = 0,
-        Status::Failed | Status::TimedOut if counts_streaks && !is_repeated => {
+        Status::Failed | Status::TimedOut if !is_repeated => {
             head.failed_runs = head.failed_runs.saturating_add(1);
         }
         _ => {}

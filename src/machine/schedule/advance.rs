@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
-use bristlecone_proto::{Feature, Message, record};
+use bristlecone_proto::{Message, record};
 
 use super::describe::{FutureTimes, future_times};
 use super::{ActionTime, BUFFER_MAX, action, overlap, seed, spend, start_workflow, time_skipping};
@@ -52,9 +52,8 @@ pub enum Missed {
 
 /// Counts a missed action.
 pub(super) fn record_miss(draft: &mut Draft<'_>, reason: Missed) {
-    let counts_streaks = draft.ctx().has_feature(Feature::StuckRuns);
     let Some(schedule) = draft.schedule_mut() else { return };
-    if counts_streaks && matches!(reason, Missed::Overlap | Missed::BufferFull) {
+    if matches!(reason, Missed::Overlap | Missed::BufferFull) {
         schedule.head.skipped_actions = schedule.head.skipped_actions.saturating_add(1);
     }
     match reason {

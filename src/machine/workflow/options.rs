@@ -198,7 +198,7 @@ pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> Workf
     if let Some(transition) = &mut info.version_transition {
         transition.version = legacy_string(transition.deployment_version.as_ref());
     }
-    // Runs started by earlier server versions store the override exactly as it was sent.
+    // A run that began below the baseline feature level may store the override exactly as it was sent.
     info.versioning_override = stored.versioning_override.as_ref().and_then(for_event);
     if let Some(shown) = &mut info.versioning_override {
         match &shown.r#override {

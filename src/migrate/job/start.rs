@@ -2,7 +2,6 @@
 
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::{duration, timestamp};
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Migration, Options, Phase, StartMigrationRequest};
 use bristlecone_proto::node::migration_change::{Begin, Kind};
@@ -34,7 +33,6 @@ impl Context {
     ) -> BoxFuture<'_, Result<Namespace, Rejection>> {
         Box::pin(async move {
             self.meta.catch_up().await?;
-            self.meta.view().require(Feature::Migration, "a migration")?;
             self.check_runs()?;
             let local = self.meta.view().namespace(&request.namespace).map(|entry| entry.record.clone());
             if let Some(known) = local.as_ref().and_then(|local| local.migration.as_deref())

@@ -173,12 +173,11 @@ pub(super) fn search_attributes(event: &mut HistoryEvent) -> Option<&mut SearchA
 }
 
 impl Screen for FirstUnknown {
-    fn keeps(&mut self, field: &Seen<'_>) -> bool {
+    fn note(&mut self, field: &Seen<'_>) {
         if !field.is_known() && !field.is_empty() {
             let found = Some((field.message.name(), field.number)).filter(|found| *found != RETIRED_FIELD);
             self.0 = self.0.or(found);
         }
-        true
     }
 
     fn cuts_causes(&self) -> bool {

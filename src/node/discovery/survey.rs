@@ -180,7 +180,7 @@ fn name_and_address(node: &Candidate) -> (&str, &str) {
 }
 
 fn flags(BootstrapSettings { expect, shards, replication_factor }: BootstrapSettings) -> String {
-    format!("--bootstrap-expect {expect} --shards {shards} --replication-factor {replication_factor}")
+    format!("--bootstrap-expect {expect} --replication-factor {replication_factor} ({shards} shards)")
 }
 
 #[cfg(test)]

@@ -35,9 +35,9 @@ struct World {
 }
 
 impl World {
-    fn new(members: u64, feature_level: u32) -> Self {
+    fn new(members: u64) -> Self {
         let initial_token = token::parse(&token::generate_initial()).expect("valid");
-        let cluster = Cluster { feature_level, next_node_id: members + 1, ..Cluster::default() };
+        let cluster = Cluster { next_node_id: members + 1, ..Cluster::default() };
         let (mut view, mut keyrings) = (MetaView::default(), BTreeMap::new());
         for node_id in 1..=members {
             let (name, peer_key) = (format!("n{node_id}"), node_id.to_be_bytes().to_vec().into());
@@ -70,7 +70,7 @@ impl World {
 
     /// Returns whether the metadata would admit a node with `token`.
     fn check_join(&self, token: &JoinToken) -> Result<(), i32> {
-        let member = Some(Member { internal_address: "new:1".into(), feature_level_max: 1, ..Member::default() });
+        let member = Some(Member { internal_address: "new:1".into(), ..Member::default() });
         let join = AllocateNode { member, request_key: "key".into(), token_id: token.id.clone() };
         decide(&self.view, meta_call::Kind::AllocateNode(join), self.now).map(drop).map_err(|rejection| rejection.code)
     }
@@ -151,7 +151,7 @@ fn fake_authority(number: u64) -> Authority {
 #[test]
 fn rotations_complete_without_separating_members() {
     for seed in 0..200 {
-        let (mut world, mut random) = (World::new(4, 1), StdRng::seed_from_u64(seed));
+        let (mut world, mut random) = (World::new(4), StdRng::seed_from_u64(seed));
         let tokens = [world.initial_token.clone(), world.create_token(SECOND).expect("created")];
         world.rotate(true, &mut random);
         assert!(tokens.iter().all(|token| world.check_join(token).is_ok()), "seed {seed}");
@@ -163,7 +163,7 @@ fn rotations_complete_without_separating_members() {
 
 #[test]
 fn a_token_is_valid_until_it_expires_or_is_revoked() {
-    let mut world = World::new(1, 1);
+    let mut world = World::new(1);
     let [short, long] = [10, 100].map(|seconds| world.create_token(seconds * SECOND).expect("created"));
     assert_eq!((world.check_join(&short), world.check_join(&long)), (Ok(()), Ok(())));
     world.now = 10 * SECOND;
@@ -181,7 +181,7 @@ fn a_token_is_valid_until_it_expires_or_is_revoked() {
 
 #[test]
 fn tokens_are_limited() {
-    let mut world = World::new(1, 1);
+    let mut world = World::new(1);
     for _ in 1..token::TOKENS_MAX {
         world.create_token(SECOND).expect("below the limit");
     }
@@ -197,7 +197,7 @@ fn only_the_lowest_member_of_a_converting_cluster_creates_the_ca() {
             |node_id: &u64| must_create(&Keyring { node_id: *node_id, is_converted: true, ..Keyring::default() }, view);
         (1..=3).filter(creates).collect()
     };
-    let mut world = World::new(3, 0);
+    let mut world = World::new(3);
     assert_eq!(creators(&MetaView::default()), [1]);
     assert!(creators(&world.view).is_empty(), "the others have registered keys, so a CA exists");
     world.remove(1);

@@ -263,7 +263,6 @@ impl Progress {
 #[cfg(test)]
 mod tests {
     use bristlecone_engine::metadata::decide::decide;
-    use bristlecone_proto::FEATURE_LEVEL_MAX;
     use bristlecone_proto::node::{NodeStatus, StatusReply};
     use bristlecone_proto::raft::SnapshotProgress;
     use bristlecone_proto::record::member::State;
@@ -299,7 +298,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_delay_of_a_rebuild_begins_anew_under_a_new_leader_and_stands_still_during_an_outage() {
         let member = |node_id| Member { node_id, state: State::Active.into(), ..Member::default() };
-        let cluster = Some(Cluster { feature_level: FEATURE_LEVEL_MAX, ..Cluster::default() });
+        let cluster = Some(Cluster::default());
         let shards = vec![Shard { group_id: 2, replicas: vec![2, 3, 4], ..Shard::default() }];
         let founding = Founding { cluster, members: (1..=4).map(member).collect(), shards, ..Founding::default() };
         let (rows, _) = decide(&MetaView::default(), meta_call::Kind::Initialize(founding), 0).unwrap();

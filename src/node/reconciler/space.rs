@@ -3,10 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::config::QuotaSettings;
 use bristlecone_base::node_health::{Room, free_min};
-use bristlecone_engine::metadata::{MetaView, SYSTEM_NAMESPACE, placement, slots};
-use bristlecone_proto::Feature;
+use bristlecone_engine::metadata::{SYSTEM_NAMESPACE, placement, slots};
 use bristlecone_proto::node::{Notice, notice};
 use bristlecone_proto::record::Shard;
 use bristlecone_storage::runtime::{next_tick, tick};
@@ -84,17 +82,13 @@ fn room_of_quorum(ctx: &ReconcilerContext, shard: &Shard) -> Room {
 /// Sends the usage of the shards that this node leads to all other members.
 pub(super) async fn report_usage(ctx: Arc<ReconcilerContext>) {
     let quotas = &ctx.shard_context.quotas;
-    let (mut complete_at, mut has_warned, mut was_urgent) = (Instant::now(), false, false);
+    let (mut complete_at, mut was_urgent) = (Instant::now(), false);
     loop {
         if was_urgent {
             sleep(REPORT_INTERVAL_MIN).await;
         }
         was_urgent = timeout_at(next_tick(REPORT_INTERVAL), quotas.report_is_urgent()).await.is_ok();
         let view = ctx.meta.view();
-        if !view.has_feature(Feature::Quotas) {
-            has_warned = has_warned || warn_of_ignored_quotas(&ctx, &view);
-            continue;
-        }
         let all = Instant::now() >= complete_at;
         if all {
             complete_at = Instant::now() + COMPLETE_REPORT_INTERVAL;
@@ -105,12 +99,4 @@ pub(super) async fn report_usage(ctx: Arc<ReconcilerContext>) {
             }
         }
     }
-}
-
-fn warn_of_ignored_quotas(ctx: &ReconcilerContext, view: &MetaView) -> bool {
-    let any = view.namespaces().any(|entry| ctx.shard_context.quotas.describe(entry).1 != QuotaSettings::default());
-    if any {
-        tracing::warn!("quotas are set, but have no effect until the upgrade is finalized");
-    }
-    any
 }

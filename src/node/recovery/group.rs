@@ -23,7 +23,7 @@ use std::sync::Arc;
 use anyhow::ensure;
 use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{Cursor, Entry, Extent, GroupState, LogId, Membership, entry};
-use bristlecone_proto::{FEATURE_LEVEL_MAX, Message};
+use bristlecone_proto::{FEATURE_LEVEL_TEST, Message};
 use bristlecone_raft::Replay;
 use bristlecone_storage::log::LogReader;
 use bristlecone_storage::planted;
@@ -204,7 +204,7 @@ impl Replica<'_> {
         let mut rows = Overlay::of(self.store, slots);
         let applied = self.state.applied.unwrap_or_default().index;
         let mut membership = self.state.membership.clone().unwrap_or_default();
-        let mut replay = Replay::new(&self.extent, applied, self.state.cursor.unwrap_or_default(), FEATURE_LEVEL_MAX);
+        let mut replay = Replay::new(&self.extent, applied, self.state.cursor.unwrap_or_default(), FEATURE_LEVEL_TEST);
         let Some(log) = self.log else {
             return Ok(Replayed { rows, cursor: replay.cursor(), membership, uncommitted: 0 });
         };

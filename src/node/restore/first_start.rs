@@ -32,13 +32,9 @@ use crate::founding::{self, FIRST_NODE_ID};
 /// # Errors
 /// This process does not support the feature level of the rows, or storage failed.
 pub async fn begin(config: &NodeConfig, env: &Env) -> anyhow::Result<Option<RestoredData>> {
-    let Some(restored) = env.data_dir(config)?.restored()? else { return Ok(None) };
-    let (level, supported) = (restored.feature_level, config.feature_levels());
-    ensure!(
-        supported.contains(level),
-        "the restored data is at feature level {level}, but this process supports {supported}: {}",
-        supported.remedy(level)
-    );
+    let dir = env.data_dir(config)?;
+    let Some(restored) = dir.restored()? else { return Ok(None) };
+    dir.check_restored_level(&restored, config.feature_levels())?;
     // A store whose files are gone opens as an empty one, from which the node would create an empty cluster.
     read_cluster(&*env.state)?;
     let store = Arc::clone(&env.state);
@@ -83,10 +79,7 @@ pub fn new_cluster(
 ) -> anyhow::Result<Founding> {
     let shards = place(&shards(restored), &candidates, settings).map_err(|reason| anyhow!(reason))?;
     if shards.len() != settings.shards as usize {
-        tracing::info!(
-            shards = shards.len(),
-            "a restored cluster keeps the shards of its backup; --shards is not used"
-        );
+        tracing::info!(shards = shards.len(), "a restored cluster keeps the shards of its backup");
     }
     let mut founding = founding::new_cluster(env, settings, candidates);
     let (fresh, source) = (founding.cluster.take().unwrap_or_default(), read_cluster(&*env.state)?);

@@ -105,8 +105,7 @@ impl Loader<'_> {
         });
         let (state, extent, last_row) = read_progress.await?;
         let reached = state.map(|state| GroupPosition {
-            // Version 0.1.0 records no extent.
-            extent: extent.or(target.extent),
+            extent,
             index: state.applied.unwrap_or_default().index,
             cursor: state.cursor,
         });

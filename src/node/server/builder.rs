@@ -196,7 +196,7 @@ impl ServerBuilder {
     /// Sets the number of shards that a new cluster starts with, for tests. Shards split by themselves.
     #[doc(hidden)]
     pub fn shards(self, count: u32) -> Self {
-        self.with(|settings| settings.shards = Some(count))
+        self.with(|settings| settings.test_shards = Some(count))
     }
 
     /// Sets the number of replicas per shard of a new cluster. The default is 3; use 1 for a node that stays alone.
@@ -321,7 +321,7 @@ impl ServerBuilder {
         settings.memory_limit.get_or_insert_with(|| MEMORY_LIMIT_DEFAULT.to_string());
         if self.in_memory {
             settings.bootstrap = Some(true);
-            settings.shards.get_or_insert(1);
+            settings.test_shards.get_or_insert(1);
             settings.replication_factor.get_or_insert(1);
         }
         let source = StartSettings::new(self.settings, self.file, &settings, |mut settings| {

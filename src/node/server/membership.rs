@@ -19,7 +19,7 @@ const LABEL_BYTES_MAX: usize = 63;
 
 /// Returns the role that the flags describe, or an error if they are invalid or in conflict.
 pub(super) fn role(settings: &Settings) -> anyhow::Result<Role> {
-    let Settings { bootstrap, bootstrap_expect: expect, shards, replication_factor, .. } = *settings;
+    let Settings { bootstrap, bootstrap_expect: expect, test_shards: shards, replication_factor, .. } = *settings;
     // An empty variable or a trailing comma gives an empty item.
     let seeds: Vec<String> =
         settings.join.iter().flatten().map(|seed| seed.trim().to_string()).filter(|seed| !seed.is_empty()).collect();
@@ -27,9 +27,10 @@ pub(super) fn role(settings: &Settings) -> anyhow::Result<Role> {
         check_address("--join", seed)?;
     }
     if !bootstrap.unwrap_or(expect.is_some()) {
+        ensure!(shards.is_none(), "--test-shards applies only to a new cluster; add --bootstrap");
         ensure!(
-            shards.is_none() && replication_factor.is_none() && expect.is_none(),
-            "--shards, --replication-factor and --bootstrap-expect apply only to a new cluster; add --bootstrap"
+            replication_factor.is_none() && expect.is_none(),
+            "--replication-factor and --bootstrap-expect apply only to a new cluster; add --bootstrap"
         );
         return Ok(if seeds.is_empty() { Role::Restart } else { Role::Join { seeds } });
     }
@@ -39,7 +40,7 @@ pub(super) fn role(settings: &Settings) -> anyhow::Result<Role> {
         "--bootstrap-expect: a cluster must start with 1 to {FIRST_MEMBERS_MAX} nodes, not {expect}"
     );
     let shards = shards.unwrap_or(expect.max(SHARDS_DEFAULT));
-    ensure!((1..=1024).contains(&shards), "--shards: a cluster must have 1 to 1024 shards, not {shards}");
+    ensure!((1..=1024).contains(&shards), "--test-shards: a cluster must have 1 to 1024 shards, not {shards}");
     let replication_factor = replication_factor.unwrap_or(REPLICATION_FACTOR_DEFAULT);
     ensure!(
         (1..=7).contains(&replication_factor),

@@ -77,8 +77,8 @@ pub struct Settings {
     #[arg(long, env = "BRISTLECONE_BOOTSTRAP_EXPECT", value_name = "N")]
     pub(super) bootstrap_expect: Option<u32>,
     /// Number of shards that a new cluster starts with, for tests and benchmarks. Shards split by themselves.
-    #[arg(long, env = "BRISTLECONE_SHARDS", value_name = "N", hide = true)]
-    pub(super) shards: Option<u32>,
+    #[arg(long, env = "BRISTLECONE_TEST_SHARDS", value_name = "N", hide = true)]
+    pub(super) test_shards: Option<u32>,
     /// Number of replicas per shard in a new cluster, from 1 to 7. `cluster configure` changes it later [default: 3].
     #[arg(long, env = "BRISTLECONE_REPLICATION_FACTOR", value_name = "N")]
     pub(super) replication_factor: Option<u32>,
@@ -212,6 +212,18 @@ pub struct Settings {
     /// finalized beyond N [default: the highest level of this version].
     #[arg(long, env = "BRISTLECONE_FEATURE_LEVEL_MAX", value_name = "N")]
     feature_level_max: Option<u32>,
+    /// Also support the test-only feature level, and so behave like the next version. For tests of upgrades: a cluster
+    /// that reaches this level cannot run without the flag.
+    #[arg(
+        long,
+        env = "BRISTLECONE_TEST_FEATURE_LEVEL",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true,
+        hide = true
+    )]
+    test_feature_level: Option<bool>,
     /// Turn on TLS between nodes with the built-in CA. Give every node the same token, such as one from `cluster token
     /// generate`. Other users can see this flag, so prefer the variable or --join-token-file [default: no node TLS].
     #[arg(
@@ -336,7 +348,7 @@ impl Settings {
             internal_advertise: self.internal_advertise.or(other.internal_advertise),
             bootstrap: self.bootstrap.or(other.bootstrap),
             bootstrap_expect: self.bootstrap_expect.or(other.bootstrap_expect),
-            shards: self.shards.or(other.shards),
+            test_shards: self.test_shards.or(other.test_shards),
             replication_factor: self.replication_factor.or(other.replication_factor),
             join: self.join.or(other.join),
             replace_after: self.replace_after.or(other.replace_after),
@@ -371,6 +383,7 @@ impl Settings {
             memory_limit: self.memory_limit.or(other.memory_limit),
             shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
             feature_level_max: self.feature_level_max.or(other.feature_level_max),
+            test_feature_level: self.test_feature_level.or(other.test_feature_level),
             join_token: self.join_token.or(other.join_token),
             join_token_file: self.join_token_file.or(other.join_token_file),
             peer_cert: self.peer_cert.or(other.peer_cert),
@@ -521,7 +534,7 @@ impl Settings {
             tracing,
             insecure: self.insecure.unwrap_or(false),
             settings,
-            feature_level_max: feature_level_max(self.feature_level_max)?,
+            feature_level_max: feature_level_max(self.feature_level_max, self.test_feature_level)?,
             dynamic_config: self.dynamic_config,
             memory: memory_plan(self.memory_limit.as_deref())?,
             shutdown_delay: self
@@ -585,8 +598,9 @@ fn duration(flag: &str, text: &str) -> anyhow::Result<Duration> {
     nanos.map(Duration::from_nanos).with_context(|| format!("{flag} {text:?} is not a duration such as 5s"))
 }
 
-fn feature_level_max(given: Option<u32>) -> anyhow::Result<u32> {
-    let supported = FeatureLevels::SUPPORTED;
+fn feature_level_max(given: Option<u32>, has_test_level: Option<bool>) -> anyhow::Result<u32> {
+    let supported =
+        if has_test_level == Some(true) { FeatureLevels::WITH_TEST_LEVEL } else { FeatureLevels::SUPPORTED };
     let level = given.unwrap_or(supported.max);
     ensure!(supported.contains(level), "--feature-level-max {level}: this version supports {supported}");
     Ok(level)

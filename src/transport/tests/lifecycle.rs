@@ -246,8 +246,11 @@ impl Network for RefusingNetwork {
 #[tokio::test(start_paused = true)]
 async fn calls_fail_fast_during_backoff() {
     let network = Arc::new(RefusingNetwork::default());
-    let policy =
-        Arc::new(TestPolicy { identity: identity(1), removed: Mutex::default(), cluster_level: Mutex::new(1) });
+    let policy = Arc::new(TestPolicy {
+        identity: identity(1),
+        removed: Mutex::default(),
+        cluster_level: Mutex::new(bristlecone_proto::FEATURE_LEVEL_MIN),
+    });
     let peers = Peers::new(Arc::clone(&network) as Arc<dyn Network>, policy, Tasks::single_threaded());
     peers.set_address(2, "unreachable:1").expect("few nodes");
     let start = Instant::now();

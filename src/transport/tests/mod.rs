@@ -119,7 +119,11 @@ impl Node {
 
     async fn start_as(net: &Net, host: &str, identity: Identity, address: Option<&str>) -> Self {
         let tasks = Tasks::single_threaded();
-        let policy = Arc::new(TestPolicy { identity, removed: Mutex::default(), cluster_level: Mutex::new(1) });
+        let policy = Arc::new(TestPolicy {
+            identity,
+            removed: Mutex::default(),
+            cluster_level: Mutex::new(bristlecone_proto::FEATURE_LEVEL_MIN),
+        });
         let peers = Peers::new(net.host(host), Arc::clone(&policy) as Arc<dyn Policy>, tasks.clone());
         let listener = net.listen(host, address).await;
         let address = listener.local_address();

@@ -37,7 +37,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Gives the workload's queue a limit in some runs, and returns it. Call this before any activity starts.
 pub async fn begin(world: &World) -> Option<u32> {
     let rng = &mut Rng::of(world.options.seed, "concurrency limit");
-    if world.options.upgrade || !rng.per_mille(300) {
+    if !rng.per_mille(300) {
         return None;
     }
     let max = u32::try_from(rng.between(2..=4)).ok()?;

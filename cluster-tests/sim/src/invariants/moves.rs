@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_engine::metadata::{META_GROUP, MetaView, locality, meta_voter_count};
 use bristlecone_node::Internals;
-use bristlecone_proto::Feature;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::Shard;
 use bristlecone_proto::record::member::State;
@@ -120,7 +119,7 @@ fn check_settled(world: &World, leaders: &Leaders) -> anyhow::Result<()> {
     }
     // The splits for a single new node wait for minutes, in case it replaces another.
     let is_sized = held.len() <= NODES_MIN.max(view.cluster.sized_for_nodes as usize) + 1;
-    ensure!(is_sized || !view.has_feature(Feature::Splits), "the shards have yet to split for {} nodes", held.len());
+    ensure!(is_sized, "the shards have yet to split for {} nodes", held.len());
     view.shards().try_for_each(|shard| check_balanced(&view, shard, &held))
 }
 

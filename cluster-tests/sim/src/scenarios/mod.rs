@@ -132,7 +132,6 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("key-created-again", Some(Bug::RevokedKeyRecreated)),
     ("upgrade-under-faults", Some(Bug::LevelUsedEarly)),
     ("upgrade-with-absent-member", Some(Bug::AbsentMemberTrusted)),
-    ("upgrade-moves-brokers", None),
     ("restore-under-faults", Some(Bug::EntryReplayedTwice)),
     ("point-across-slow-link", Some(Bug::PointWithoutGates)),
     ("point-while-log-fails", Some(Bug::PointBeforeLog)),
@@ -149,7 +148,6 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("repair-two-nodes", None),
     ("log-loses-its-tail", Some(Bug::LostTailAccepted)),
     ("replace-all-nodes", None),
-    ("replace-all-nodes-before-upgrade", None),
     ("guarded-removal", None),
     ("removal-across-election", None),
     ("drain-during-transfer", None),
@@ -278,7 +276,6 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 let options = Options { upgrade: true, shards: 1, ..Options::draw(seed) };
                 upgrade::absent_member(&TestCluster::with_options(options).await?).await
             }
-            "upgrade-moves-brokers" => upgrade::brokers_move(seed).await,
             "restore-under-faults" => restore::under_faults(seed, 0).await,
             "point-across-slow-link" => restore::point_across_slow_link(&TestCluster::new(seed, 3).await?).await,
             "prune-in-corrupting-store" => backup_upkeep::corrupting_store(&TestCluster::new(seed, 1).await?).await,
@@ -294,8 +291,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
             "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
             "log-loses-its-tail" => lost_tail::is_refused(repair::cluster(seed, 1).await?).await,
-            "replace-all-nodes" => moves::replace_all(seed, false).await,
-            "replace-all-nodes-before-upgrade" => moves::replace_all(seed, true).await,
+            "replace-all-nodes" => moves::replace_all(seed).await,
             "guarded-removal" => moves::guarded_removal(seed).await,
             "removal-across-election" => moves::removal_across_election(seed).await,
             "drain-during-transfer" => moves::drain_during_transfer(&TestCluster::new(seed, 1).await?).await,

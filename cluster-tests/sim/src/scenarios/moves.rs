@@ -21,10 +21,9 @@ use crate::tenants::Tenant;
 /// The longest that a call may take during planned moves.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
-/// All three nodes are replaced at once. Calls through the new nodes neither fail nor wait. With `upgrade`, the
-/// cluster is at a feature level that stores no moves.
-pub(super) async fn replace_all(seed: u64, upgrade: bool) -> anyhow::Result<()> {
-    let (cluster, tenant) = with_slow_snapshots(seed, upgrade, if upgrade { 20 } else { 130 }).await?;
+/// All three nodes are replaced at once. Calls through the new nodes neither fail nor wait.
+pub(super) async fn replace_all(seed: u64) -> anyhow::Result<()> {
+    let (cluster, tenant) = with_slow_snapshots(seed, 130).await?;
     let (world, old) = (&cluster.world, cluster.world.nodes());
     let new = [cluster.join().await?, cluster.join().await?, cluster.join().await?];
     for node in old {
@@ -51,7 +50,7 @@ pub(super) async fn replace_all(seed: u64, upgrade: bool) -> anyhow::Result<()> 
 
 /// A move whose target the shard's leader cannot reach is reported. Once there is another node, that takes its place.
 pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
-    let (cluster, _) = with_slow_snapshots(seed, false, 20).await?;
+    let (cluster, _) = with_slow_snapshots(seed, 20).await?;
     let (world, (_, [leader, meta_leader, third])) = (&cluster.world, cluster.roles().await?);
     let target = cluster.join().await?;
     tokio::spawn(leave(Arc::clone(world), third));
@@ -76,7 +75,7 @@ pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
 
 /// A leader whose metadata predates a move does not undo it.
 pub(super) async fn stale_leader(seed: u64) -> anyhow::Result<()> {
-    let (cluster, _) = with_slow_snapshots(seed, false, 20).await?;
+    let (cluster, _) = with_slow_snapshots(seed, 20).await?;
     let (world, (shard, [leader, meta_leader, stale])) = (&cluster.world, cluster.roles().await?);
     let target = cluster.join().await?;
     world.network.cut_both(&stale.host, &meta_leader.host);
@@ -96,7 +95,7 @@ pub(super) async fn stale_leader(seed: u64) -> anyhow::Result<()> {
 
 /// Without `--force`, a dead node is removed only after minutes, and only if enough other nodes run.
 pub(super) async fn guarded_removal(seed: u64) -> anyhow::Result<()> {
-    let (cluster, _) = with_slow_snapshots(seed, false, 0).await?;
+    let (cluster, _) = with_slow_snapshots(seed, 0).await?;
     let (world, (_, [_, meta_leader, dead])) = (&cluster.world, cluster.roles().await?);
     let request = RemoveNodeRequest { node_id: dead.id().context("no id")?, ..Default::default() };
     let remove = async || admin(world, &meta_leader).remove_node(request).await;
@@ -113,7 +112,7 @@ pub(super) async fn guarded_removal(seed: u64) -> anyhow::Result<()> {
 
 /// A removal succeeds although the meta group's leader dies while it has the request.
 pub(super) async fn removal_across_election(seed: u64) -> anyhow::Result<()> {
-    let (cluster, _) = with_slow_snapshots(seed, false, 0).await?;
+    let (cluster, _) = with_slow_snapshots(seed, 0).await?;
     let (world, dead) = (&cluster.world, cluster.join().await?);
     let request = RemoveNodeRequest { node_id: dead.id().context("no id")?, force: true, accept_data_loss: false };
     world.drop_node(dead.number);
@@ -147,15 +146,13 @@ pub(super) async fn drain_during_transfer(cluster: &TestCluster) -> anyhow::Resu
 }
 
 /// Returns a supervised cluster with one shard, whose snapshot takes more than half a second for each workflow.
-async fn with_slow_snapshots(seed: u64, upgrade: bool, workflows: u32) -> anyhow::Result<(TestCluster, Tenant)> {
+async fn with_slow_snapshots(seed: u64, workflows: u32) -> anyhow::Result<(TestCluster, Tenant)> {
     let snapshot_pause_per_kib = Duration::from_millis(600);
-    let options = Options { shards: 1, mixed: false, upgrade, snapshot_pause_per_kib, ..Options::draw(seed) };
+    let options = Options { shards: 1, mixed: false, snapshot_pause_per_kib, ..Options::draw(seed) };
     let mut cluster = TestCluster::with_options(options).await?;
     cluster.supervise();
-    if !upgrade {
-        // Otherwise the shard would split when nodes join.
-        cluster.freeze(true).await?;
-    }
+    // Otherwise the shard would split when nodes join.
+    cluster.freeze(true).await?;
     let node = cluster.leader(META_GROUP)?;
     let tenant = register(&cluster, &node).await?;
     for number in 0..workflows {

@@ -5,22 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_engine::metadata::META_GROUP;
-use futures::future::try_join_all;
-use tokio::time::sleep;
 
-use super::early_offers::{activity_on, gets_activity};
-use super::metadata::register;
-use super::{TestCluster, complete_task, internals, until};
+use super::{TestCluster, internals, until};
 use crate::options::Options;
 use crate::run::{self, is_formed};
 use crate::upgrade::{NEW, OLD, finalize, install};
 
 /// Number of consecutive seeds that [`under_faults`] runs.
 const SEEDS: u64 = 2;
-/// Enough that some get another broker.
-const QUEUES: usize = 16;
-/// Much shorter than the interval at which lost offers and polls are repeated.
-const POLL_TIME: Duration = Duration::from_secs(3);
 
 /// Performs complete seeded runs, with their faults, workload and invariants, during which the cluster is upgraded.
 pub(super) fn under_faults(first_seed: u64) -> anyhow::Result<()> {
@@ -60,51 +52,8 @@ pub(super) async fn absent_member(cluster: &TestCluster) -> anyhow::Result<()> {
     expect_refusal("does not respond").await?;
     world.start(&absent);
     until("the rolled back node", async || is_formed(world)).await?;
-    expect_refusal("supports only feature level 1").await?;
+    expect_refusal(&format!("supports only feature level {OLD}")).await?;
 
     install(world, &absent, NEW).await;
     until("the end of the upgrade", async || finalize(world, &asked).await.is_ok_and(|level| level == NEW)).await
-}
-
-/// Level 3 gives activity queues other brokers. The polls and the tasks that wait at level 2 follow at once.
-pub(super) async fn brokers_move(seed: u64) -> anyhow::Result<()> {
-    let options = Options { upgrade: true, shards: 1, small_caches: false, ..Options::draw(seed) };
-    let cluster = TestCluster::with_options(options).await?;
-    let (world, asked) = (&cluster.world, cluster.other(&[])?);
-    let raise = async |to: u32| {
-        until("a new level", async || finalize(world, &asked).await.is_ok_and(|level| level == to)).await
-    };
-    let install_everywhere = async |level: u32| {
-        for node in world.nodes() {
-            install(world, &node, level).await;
-        }
-        // Let the restarted nodes become brokers again, and shards return to their preferred leaders.
-        sleep(Duration::from_secs(15)).await;
-        cluster.recovered().await
-    };
-    install_everywhere(2).await?;
-    raise(2).await?;
-    install_everywhere(NEW).await?;
-
-    let (api, tenant) = (cluster.api(&asked), register(&cluster, &asked).await?);
-    let schedule = async |id: &str, queues: &[String]| {
-        api.clone().start_workflow_execution(tenant.start(id)).await?;
-        complete_task(&api, &tenant.name, queues.iter().map(|queue| activity_on(queue)).collect()).await
-    };
-    let poll_all = async |queues: &[String]| {
-        try_join_all(queues.iter().map(|queue| gets_activity(&api, &tenant, queue, POLL_TIME))).await
-    };
-    let [backlogged, polled] =
-        ["backlogged", "polled"].map(|name| Vec::from_iter((0..QUEUES).map(|number| format!("{name}-{number}"))));
-    schedule("before", &backlogged).await?;
-    let upgrade = async {
-        sleep(Duration::from_millis(200)).await;
-        raise(NEW).await?;
-        schedule("after", &polled).await?;
-        poll_all(&backlogged).await
-    };
-    let (polls, tasks) = tokio::try_join!(biased; poll_all(&polled), upgrade)?;
-    ensure!(!polls.contains(&false), "violated: feature-levels: a poll stayed with its old broker: {polls:?}");
-    ensure!(!tasks.contains(&false), "violated: feature-levels: a task stayed with its old broker: {tasks:?}");
-    Ok(())
 }

@@ -16,7 +16,6 @@ use std::time::Duration;
 use bristlecone_base::tls::format_time;
 use bristlecone_engine::metadata::api_keys::{KeyState, is_use_news};
 use bristlecone_engine::metadata::{Meta, MetaView};
-use bristlecone_proto::Feature;
 use bristlecone_proto::node::{UsedApiKeys, meta_call};
 use bristlecone_proto::record::ApiKey;
 use bristlecone_storage::planted;
@@ -119,8 +118,7 @@ impl KeyStore {
     /// Notes that the key with this text was accepted.
     pub fn note_use(&self, text: &str, now: UnixNanos) {
         let Some((view, id)) = self.meta.get().map(Meta::view).zip(api_key::id_of(text)) else { return };
-        if view.has_feature(Feature::LeastPrivilege) && view.api_keys().get(id).is_some_and(|key| is_use_news(key, now))
-        {
+        if view.api_keys().get(id).is_some_and(|key| is_use_news(key, now)) {
             self.used.lock().insert(id.to_owned());
         }
     }

@@ -1,7 +1,6 @@
 //! `ConfigureCluster` changes the replication factor and the placement settings. An empty change only reads them.
 
 use bristlecone_engine::metadata::placement;
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{ConfigureClusterRequest, ConfigureClusterResponse};
 use bristlecone_proto::node::{ConfigurePlacement, meta_call};
 use bristlecone_proto::record::Cluster;
@@ -26,7 +25,5 @@ async fn apply(admin: &Admin, change: ConfigurePlacement, deadline: Instant) -> 
     if change == ConfigurePlacement::default() {
         return Ok(view.cluster.clone());
     }
-    // A metadata leader of an older version would not understand the call.
-    view.require(Feature::Placement, "configuring placement")?;
     Ok(admin.meta.call(meta_call::Kind::ConfigurePlacement(change), deadline).await?.cluster.unwrap_or_default())
 }

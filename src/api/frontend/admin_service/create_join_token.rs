@@ -2,7 +2,6 @@
 
 use bristlecone_base::tls::unix_now;
 use bristlecone_machine::reply;
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{CreateJoinTokenRequest, CreateJoinTokenResponse, JoinTokenInfo};
 use bristlecone_proto::node::peer_credentials_change;
 use bristlecone_proto::record::JoinToken;
@@ -28,13 +27,11 @@ pub(crate) async fn create_join_token(
     let secret = token::derive_expiring(&ca_secret, &nonce);
     let parsed = token::parse(&secret).expect("a generated token is valid");
     let info = JoinTokenInfo { id: parsed.id.clone(), expires, node_ids: Vec::new() };
-    let mut stored = JoinToken { expires: Some(Timestamp { seconds: expires, nanos: 0 }), ..parsed };
-    if admin.meta.view().has_feature(Feature::LeastPrivilege) {
-        if ca_secret.is_empty() && admin.control.local_status().peer_tls.is_some_and(|tls| !tls.is_external) {
-            return Err(reply::plain(reply::code::UNAVAILABLE, "this node has not obtained the CA yet; retry"));
-        }
-        (stored.key, stored.nonce) = (Bytes::new(), nonce);
+    if ca_secret.is_empty() && admin.control.local_status().peer_tls.is_some_and(|tls| !tls.is_external) {
+        return Err(reply::plain(reply::code::UNAVAILABLE, "this node has not obtained the CA yet; retry"));
     }
+    let stored =
+        JoinToken { expires: Some(Timestamp { seconds: expires, nanos: 0 }), key: Bytes::new(), nonce, ..parsed };
     admin.change_peer_credentials(peer_credentials_change::Kind::CreateToken(stored), deadline).await?;
     Ok(CreateJoinTokenResponse { token: secret, info: Some(info) })
 }

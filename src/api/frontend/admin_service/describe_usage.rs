@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bristlecone_engine::metadata::{NamespaceEntry, SYSTEM_NAMESPACE};
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{DescribeUsageRequest, DescribeUsageResponse, NamespaceUsage};
 
 use super::{Admin, Frontend, Result};
@@ -14,7 +13,6 @@ pub(crate) async fn describe_usage(
     request: DescribeUsageRequest,
 ) -> Result<DescribeUsageResponse> {
     let view = admin.meta.view();
-    view.require(Feature::Quotas, "counting usage")?;
     let describe = |namespace: &Arc<NamespaceEntry>| {
         let (used, quotas) = admin.control.quotas().describe(namespace);
         let limit = |max: usize| (max != usize::MAX).then_some(max as u64);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use bristlecone_engine::metadata::endpoints;
 use bristlecone_machine::reply;
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{ListEndpointCallersResponse, SetEndpointCallersRequest, SetEndpointCallersResponse};
 use bristlecone_proto::node::{SetEndpointCallers, meta_call};
 use bristlecone_proto::record::EndpointCallers;
@@ -26,7 +25,6 @@ pub(crate) async fn set_endpoint_callers(
     }
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
-    view.require(Feature::LeastPrivilege, "limiting the callers of an endpoint")?;
     let unknown = || reply::not_found(format!("there is no Nexus endpoint {:?}", request.endpoint));
     let endpoint_id = endpoints::find(&view, &request.endpoint).ok_or_else(unknown)?.id.clone();
     let ids: BTreeSet<String> =

@@ -4,7 +4,6 @@
 use bristlecone_machine::reply;
 use bristlecone_migrate::export;
 use bristlecone_migrate::temporal::Client;
-use bristlecone_proto::Feature;
 use bristlecone_proto::migration::{ExportNamespaceRequest, Migration, MigrationStatus, Options, Phase};
 use bristlecone_proto::node::migration_change::Kind;
 use tokio::time::Instant;
@@ -34,7 +33,6 @@ pub(crate) async fn export_namespace(
     admin.meta.catch_up().await?;
     admin.migrations.check_runs()?;
     let view = admin.meta.view();
-    view.require(Feature::Migration, "an export")?;
     let entry = view.namespace(&name).filter(|entry| !entry.is_deleted() && !entry.is_soft_deleted());
     let namespace = &entry.ok_or_else(|| reply::namespace_not_found(&name))?.record;
     let is_same = |it: &&Migration| it.address() == endpoint.address && it.remote_namespace == remote_namespace;

@@ -1,6 +1,5 @@
 //! `HoldCluster` stops a running cluster's workflows until `ResumeCluster`.
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{HoldClusterRequest, HoldClusterResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Hold;
@@ -15,7 +14,6 @@ pub(crate) async fn hold_cluster(
     deadline: Instant,
 ) -> Result<HoldClusterResponse> {
     admin.meta.catch_up().await?;
-    admin.meta.view().require(Feature::OperatorHold, "a hold")?;
     let wanted = Hold { since: None, is_read_only: request.read_only };
     let cluster = admin.meta.call(meta_call::Kind::Hold(wanted), deadline).await?.cluster.unwrap_or_default();
     if !planted!(HoldNotFenced) {

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use bristlecone_machine::reply;
 use bristlecone_objects::BlobUri;
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{RelocateArchiveRequest, RelocateArchiveResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Namespace;
@@ -31,13 +30,6 @@ pub(crate) async fn relocate_archive(
     }
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
-    if !view.has_feature(Feature::Rearchival) {
-        return Err(reply::failed_precondition(format!(
-            "relocating an archive needs feature level {}; upgrade all nodes, then run: bristlecone cluster upgrade \
-             finalize",
-            Feature::Rearchival.level()
-        )));
-    }
     let mut changes = view.namespaces().map(|entry| relocate(&entry.record, &from, &to)).collect::<Result<Vec<_>>>()?;
     changes.retain(|(_, uris)| !uris.is_empty());
     if changes.is_empty() {

@@ -4,6 +4,7 @@
 use bristlecone_engine::metadata::migration::copy_settings;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::timestamp;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::recreate_namespace_request::Change;
 use bristlecone_proto::admin::{
     RecreateNamespaceRequest, RecreateNamespaceResponse, RestoreEntityRequest, RestoreEntityResponse,
@@ -14,7 +15,6 @@ use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::node::{Done, deployment_change, meta_call};
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
-use bristlecone_proto::{EntityKind, Feature};
 use tokio::time::Instant;
 
 use super::{Admin, Result};
@@ -30,7 +30,6 @@ pub(crate) async fn recreate_namespace(
     let name = request.namespace;
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
-    view.require(Feature::Migration, "a restore into a running cluster")?;
     let namespace = match (view.namespace(&name), request.settings) {
         (Some(entry), _) if entry.is_deleted() || entry.is_soft_deleted() => {
             let message = format!("namespace {name} is deleted; `bristlecone cluster undelete` may bring it back");
@@ -116,7 +115,6 @@ pub(crate) async fn restore_entity(
         admin.meta.catch_up().await?;
     }
     let view = admin.meta.view();
-    view.require(Feature::Migration, "a restore into a running cluster")?;
     let entry = view.namespace_by_id(&entity.namespace_id).filter(|entry| entry.record.name == entity.namespace);
     require_accepts_restores(&entry.ok_or_else(|| reply::namespace_not_found(&entity.namespace))?.record)?;
     match admin.router.call(&entity, Import { is_copy: false, mark: 0, ..import }, deadline).await {

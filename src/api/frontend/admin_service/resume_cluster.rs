@@ -7,7 +7,6 @@ use bristlecone_backup::{PointRef, PointSelector, Repository, format_time};
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::reply;
 use bristlecone_migrate::job;
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{ResumeClusterRequest, ResumeClusterResponse};
 use bristlecone_proto::node::{Done, meta_call};
 use bristlecone_proto::record::Restore;
@@ -47,7 +46,6 @@ pub(crate) async fn resume_cluster(
         (Some(HoldKind::Restored | HoldKind::Operator) | None, _) => {}
     }
     if request.allow_outbound {
-        view.require(Feature::OperatorHold, "--allow-outbound")?;
         admin.meta.call(meta_call::Kind::AllowOutbound(Done {}), deadline).await?;
     }
     if view.is_held() {

@@ -28,7 +28,6 @@ pub(crate) async fn rotate_token_key(
     }
     let key = Bytes::copy_from_slice(&rand::random::<[u8; 32]>());
     let step = |keep| meta_call::Kind::ChangeTokenKey(ChangeTokenKey { key: key.clone(), keep });
-    admin.meta.view().require(bristlecone_proto::Feature::LeastPrivilege, "rotating the token key")?;
     admin.meta.call(step(None), deadline).await?;
     admin.meta.catch_up().await?;
     let (view, applied_by) = (admin.meta.view(), deadline.min(Instant::now() + APPLY_TIMEOUT));

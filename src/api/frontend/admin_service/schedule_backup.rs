@@ -4,7 +4,6 @@ use bristlecone_backup::format_time;
 use bristlecone_engine::metadata::backup::{call, is_continuous};
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration, duration_nanos};
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{ScheduleBackupRequest, ScheduleBackupResponse};
 use bristlecone_proto::backup::{Schedule, SetSchedule, Target, change};
 use futures::TryStreamExt;
@@ -31,9 +30,6 @@ pub(crate) async fn schedule_backup(
         let prunes = schedule.keep.is_some() && !request.force;
         let (target, mut notes) = admin.backup.check_destination(&request.destination, prunes, deadline).await?;
         let view = admin.meta.view();
-        if schedule.full_every.or(schedule.verify_every).is_some() {
-            view.require(Feature::BackupVerification, "setting --full-every or --verify-every")?;
-        }
         if !request.force {
             refuse_losses(admin, &target, schedule).await?;
         }

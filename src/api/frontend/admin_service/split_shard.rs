@@ -2,7 +2,6 @@
 
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::reply;
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{SplitShardRequest, SplitShardResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Shard;
@@ -21,8 +20,6 @@ pub(crate) async fn split_shard(
         shard.ok_or_else(|| reply::not_found(format!("there is no shard {group_id}")))
     };
     admin.meta.catch_up().await?;
-    // A metadata leader of an older version would not understand the call.
-    admin.meta.view().require(Feature::Splits, "splitting a shard")?;
     let latest = current()?.generation;
     let generation = request.generation.unwrap_or(latest);
     if generation > latest {

@@ -1,6 +1,5 @@
 //! `SoftDeleteNamespace` stops a namespace until it is restored or deleted. It keeps its name and all of its data.
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::node::{DeleteNamespace, meta_call};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::operatorservice::v1::{SoftDeleteNamespaceRequest, SoftDeleteNamespaceResponse};
@@ -14,7 +13,6 @@ pub async fn handle(
 ) -> Result<SoftDeleteNamespaceResponse> {
     let namespace = frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?;
     let namespace = namespaces::in_state(namespace, &[NamespaceState::Registered, NamespaceState::SoftDeleted])?;
-    frontend.meta().require(Feature::Api164, "soft deletion")?;
     if !namespace.is_soft_deleted() {
         namespaces::check_deletable(&namespace.record.name, &frontend.settings())?;
         let mut record = namespace.record.clone();

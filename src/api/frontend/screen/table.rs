@@ -3,7 +3,6 @@
 use std::sync::LazyLock;
 
 use bristlecone_base::memory::shape::MessageType;
-use bristlecone_proto::Feature;
 
 const TEXT: &str = include_str!("fields.txt");
 
@@ -25,8 +24,6 @@ pub(super) struct Rule {
     /// `Message.field`.
     pub name: String,
     pub treatment: Treatment,
-    /// The feature without which the field must reach no stored row and no other node.
-    pub since: Option<Feature>,
     /// Why the field is ignored or rejected, for the caller.
     pub reason: &'static str,
 }
@@ -34,10 +31,8 @@ pub(super) struct Rule {
 /// What the server does with a field that is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Treatment {
-    /// It takes effect. Below its feature level, the request is rejected.
+    /// It takes effect.
     Honored,
-    /// It takes effect. Below its feature level, it is removed and counts as ignored.
-    Optional,
     /// It informs the server, and the caller expects no effect.
     Hint,
     /// It has no effect, which does no harm but may surprise.
@@ -53,12 +48,11 @@ struct Entry {
     message: (String, &'static str),
     field: &'static str,
     treatment: Treatment,
-    since: Option<Feature>,
     reason: &'static str,
 }
 
 impl Table {
-    /// Returns the rule for a field, unless it is honored at every feature level.
+    /// Returns the rule for a field, unless it is honored.
     pub fn rule(&self, message: MessageType, number: u32) -> Option<&Rule> {
         self.rules.get(message.index())?.iter().find(|rule| rule.number == number)
     }
@@ -74,15 +68,15 @@ impl Table {
         let strict =
             text.lines().filter_map(|line| line.split_once(" strict:")).map(|(name, _)| find(&full_name(name)));
         let mut table = Self { rules: Vec::new(), strict: strict.collect::<Result<_, _>>()? };
-        for Entry { message, field, treatment, since, reason } in entries(text)? {
-            if treatment == Treatment::Honored && since.is_none() {
+        for Entry { message, field, treatment, reason } in entries(text)? {
+            if treatment == Treatment::Honored {
                 continue;
             }
             let (name, message) = (format!("{}.{field}", message.1), find(&message)?);
             let number = message.number_of(field).ok_or_else(|| format!("no field {name}"))?;
             table.rules.resize_with(table.rules.len().max(message.index() + 1), Vec::new);
             if let Some(rules) = table.rules.get_mut(message.index()) {
-                rules.push(Rule { number, name, treatment, since, reason });
+                rules.push(Rule { number, name, treatment, reason });
             }
         }
         Ok(table)
@@ -100,20 +94,14 @@ fn entries(text: &'static str) -> Result<Vec<Entry>, String> {
             message = full_name(head.trim_end_matches(" strict"));
             "honored"
         };
-        let (treatment, since) = match head.split_once(" since ") {
-            None => (head, None),
-            Some((treatment, "Api164")) => (treatment, Some(Feature::Api164)),
-            Some(_) => return Err(format!("unknown feature in {line:?}")),
-        };
-        let treatment = match (treatment, reason.is_empty()) {
+        let treatment = match (head, reason.is_empty()) {
             ("honored", _) => Treatment::Honored,
-            ("optional", _) => Treatment::Optional,
             ("hint", _) => Treatment::Hint,
             ("ignored", false) => Treatment::Ignored,
             ("rejected", false) => Treatment::Rejected,
             _ => return Err(format!("unknown treatment, or no reason, in {line:?}")),
         };
-        let entry = |field| Entry { message: message.clone(), field, treatment, since, reason };
+        let entry = |field| Entry { message: message.clone(), field, treatment, reason };
         entries.extend(fields.split_whitespace().map(entry));
     }
     Ok(entries)
@@ -166,7 +154,7 @@ mod tests {
                     if message.is_map_entry() { Some(Treatment::Honored) } else { decided.remove(field.full_name()) };
                 match treatment {
                     None => undecided.push(field.full_name().to_owned()),
-                    Some(Treatment::Honored | Treatment::Optional) => {
+                    Some(Treatment::Honored) => {
                         messages.extend(field.kind().as_message().cloned());
                     }
                     Some(Treatment::Hint | Treatment::Ignored | Treatment::Rejected) => {}

@@ -2,9 +2,9 @@
 
 use bristlecone_base::memory;
 use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationRequest, StartBatchOperationResponse};
-use bristlecone_proto::{EntityKind, Feature};
 use bristlecone_query as query;
 use bristlecone_query::{FilterError, Query};
 
@@ -21,10 +21,7 @@ pub async fn handle(
     frontend.check_batches(&request.namespace)?;
     let is_supported = match batch::request::target_kind(request.operation.as_ref()) {
         EntityKind::Activity => settings.protocol.activity_batches && settings.frontend.standalone_activities,
-        EntityKind::NexusOperation => {
-            frontend.meta().require(Feature::Api164, "a batch job on Nexus operations")?;
-            settings.frontend.standalone_operations
-        }
+        EntityKind::NexusOperation => settings.frontend.standalone_operations,
         EntityKind::Workflow | EntityKind::Schedule => true,
     };
     if let Some(operation) = request.operation.as_ref().filter(|_| !is_supported) {

@@ -1,8 +1,8 @@
 //! Describes a task queue: its pollers, its backlog, and its add and dispatch rates.
 //!
 //! # Contract
-//! A version's statistics are those of the tasks that go to it. During an upgrade, older shards report only which tasks
-//! are pinned. A version then gets its percentage of the others, rounded up so that one with work never appears idle.
+//! A version's statistics are those of the tasks that go to it. Nexus tasks are reported without their target. A
+//! version gets its percentage of those, rounded up so that one with work never appears idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,7 +5,6 @@
 //! gets a new generation, so that its broker has the shards report their permits again before it admits a run.
 
 use bristlecone_machine::{admission, reply};
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::ChangeConcurrencyLimit;
 use bristlecone_proto::record::ConcurrencyLimit;
@@ -27,7 +26,6 @@ pub(super) fn change(
     change: ChangeConcurrencyLimit,
     now: UnixNanos,
 ) -> Result<Option<ConcurrencyLimit>, Rejection> {
-    view.require(Feature::WorkflowLimits, "a workflow limit")?;
     let known = view.concurrency_limits().of_workflows(namespace_id);
     let mut record = known.cloned().unwrap_or_default();
     let next = now.unsigned_abs().max(record.version.max(record.generation) + 1);

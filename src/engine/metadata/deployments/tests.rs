@@ -25,9 +25,9 @@ struct Meta {
 }
 
 impl Meta {
-    fn new(feature_level: u32) -> Self {
+    fn new() -> Self {
         let mut rows = BatchBuilder::new();
-        rows.put_row(META_SLOT, &Key::Cluster, &record::Cluster { feature_level, ..record::Cluster::default() });
+        rows.put_row(META_SLOT, &Key::Cluster, &record::Cluster::default());
         create_namespace(&mut rows, record::Namespace { id: NAMESPACE_ID.into(), ..record::Namespace::default() });
         let limits =
             Limits { deployments_max: 9, versions_max: 999, queues_per_version_max: 9, versions_per_queue_max: 9 };
@@ -88,13 +88,13 @@ impl Meta {
 
 #[test]
 fn nothing_is_written_for_a_known_queue() {
-    let mut meta = Meta::new(1);
+    let mut meta = Meta::new();
     assert_eq!([meta.poll("d:1", "q"), meta.poll("d:1", "q")], [Ok(true), Ok(false)]);
 }
 
 #[test]
 fn a_version_applies_only_to_the_queues_that_it_has_polled() {
-    let mut meta = Meta::new(1);
+    let mut meta = Meta::new();
     for (version, queue) in [("d:1", "both"), ("d:1", "old"), ("d:2", "both")] {
         meta.poll(version, queue).expect("registered");
     }
@@ -113,7 +113,7 @@ fn a_version_applies_only_to_the_queues_that_it_has_polled() {
 
 #[test]
 fn a_queue_moves_to_the_deployment_whose_current_version_was_set_last() {
-    let mut meta = Meta::new(1);
+    let mut meta = Meta::new();
     for (now, version) in [(100, "b:old"), (200, "a:new")] {
         meta.now = now;
         meta.poll(version, "q").expect("registered");
@@ -145,7 +145,7 @@ fn the_ramp_is_proportional_and_accepts_every_workflow_id() {
 
 #[test]
 fn a_late_result_applies_neither_to_a_later_drainage_nor_to_a_later_deployment() {
-    let mut meta = Meta::new(1);
+    let mut meta = Meta::new();
     let drained = |meta: &Meta| {
         Kind::RecordDrainage(RecordDrainage { draining_since: meta.version("d:1").draining_since(), is_drained: true })
     };
@@ -165,7 +165,7 @@ fn a_late_result_applies_neither_to_a_later_drainage_nor_to_a_later_deployment()
 
 #[test]
 fn a_namespace_at_its_size_limit_can_still_roll_back_and_delete() {
-    let mut meta = Meta::new(1);
+    let mut meta = Meta::new();
     let fill = |meta: &mut Meta, version: &str, bytes: usize| {
         let upsert = [("key".to_owned(), Payload { data: vec![0; bytes].into(), ..Payload::default() })].into();
         meta.apply(version, Kind::UpdateMetadata(UpdateMetadata { upsert, remove: Vec::new() }))
@@ -183,7 +183,7 @@ fn a_namespace_at_its_size_limit_can_still_roll_back_and_delete() {
 
 #[test]
 fn a_large_namespace_is_removed_in_several_entries() {
-    let mut meta = Meta::new(1);
+    let mut meta = Meta::new();
     for number in 0..600 {
         meta.set_current(&format!("{}:{number:0480}", "d".repeat(480)));
     }

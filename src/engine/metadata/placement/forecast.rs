@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::admin::rebalance_step::Kind;
 use bristlecone_proto::admin::{PlanRebalanceResponse, RebalanceStep};
 use bristlecone_proto::record::{Move, Shard, Split};
@@ -70,11 +69,9 @@ fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[Reba
         let label = view.node_label(node);
         return Some(if plan.lost.contains(&node) || !view.keeps_replicas(node) {
             format!("no running node with enough disk space can take the replica of shard {group} from {label}")
-        } else if view.has_feature(Feature::Placement) {
+        } else {
             let delay = in_largest_unit(rebuild_after(&view.cluster));
             format!("{label} is down, and its replicas are rebuilt once it has been silent for {delay}")
-        } else {
-            format!("{label} is down, and no replica is rebuilt until the upgrade is finalized")
         });
     }
     if is_frozen(view) {

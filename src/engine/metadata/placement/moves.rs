@@ -9,7 +9,6 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::reply;
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Move, Shard};
@@ -47,7 +46,6 @@ pub fn requested_move(
     group: u64,
     wanted: Move,
 ) -> Result<Option<Shard>, Rejection> {
-    view.require(Feature::Placement, "moving a replica")?;
     let shard = view.shard(group).ok_or_else(|| reply::not_found(format!("there is no shard {group}")))?;
     if shard.pinned_moves.contains(&wanted) && is_in_effect(wanted, &planned_voters(shard)) {
         return Ok(None);

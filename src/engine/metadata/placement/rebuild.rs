@@ -6,15 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_proto::Feature;
-
 use super::Observed;
 use super::settings::rebuild_after;
 use crate::metadata::{MetaView, locality};
 
 /// Returns the members whose replicas should be rebuilt.
 pub fn lost(view: &MetaView, observed: &Observed) -> BTreeSet<u64> {
-    if !view.has_feature(Feature::Placement) || outage(view, observed).is_some() {
+    if outage(view, observed).is_some() {
         return BTreeSet::new();
     }
     let delay = rebuild_after(&view.cluster);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::ConfigurePlacement;
 use bristlecone_proto::record::{Cluster, Placement};
@@ -46,7 +45,6 @@ pub(in crate::metadata) fn configure(
     rows: &mut BatchBuilder,
     change: ConfigurePlacement,
 ) -> Result<Cluster, Rejection> {
-    view.require(Feature::Placement, "configuring placement")?;
     let mut cluster = view.cluster.clone();
     let staying = || view.members().filter(|member| view.keeps_replicas(member.node_id));
     if let Some(factor) = change.replication_factor.filter(|factor| *factor != view.cluster.replication_factor) {

@@ -7,7 +7,6 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Cluster, Shard, Split};
 use bristlecone_storage::state::BatchBuilder;
@@ -127,7 +126,7 @@ pub(super) fn waits_for_base(plan: &Plan<'_>) -> bool {
 
 /// Records that the shards suit `nodes` nodes, so that no smaller number of nodes splits them.
 pub(in crate::metadata) fn record_size(view: &MetaView, rows: &mut BatchBuilder, nodes: u32) {
-    if view.has_feature(Feature::Splits) && nodes > view.cluster.sized_for_nodes {
+    if nodes > view.cluster.sized_for_nodes {
         rows.put_row(META_SLOT, &Key::Cluster, &Cluster { sized_for_nodes: nodes, ..view.cluster.clone() });
     }
 }
@@ -136,7 +135,7 @@ fn is_enabled(plan: &Plan<'_>) -> bool {
     // Time skipping needs a development server to keep its single shard.
     let is_alone = plan.view.present_members().count() == 1;
     let is_development = is_alone && plan.observed.nodes.values().any(|node| node.is_development);
-    plan.view.has_feature(Feature::Splits) && !plan.is_frozen && !plan.view.is_held() && !is_development
+    !plan.is_frozen && !plan.view.is_held() && !is_development
 }
 
 /// Returns the number of nodes that may lead, or `None` while a member is leaving or restarting.

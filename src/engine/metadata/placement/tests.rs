@@ -23,9 +23,9 @@ struct Model {
 
 impl Model {
     /// Returns a settled cluster that grew from one node.
-    fn new(nodes: u64, shards: u64, replication_factor: u32, feature_level: u32) -> Self {
+    fn new(nodes: u64, shards: u64, replication_factor: u32) -> Self {
         let mut model = Self::default();
-        model.write(&Key::Cluster, &Cluster { replication_factor, feature_level, ..Cluster::default() });
+        model.write(&Key::Cluster, &Cluster { replication_factor, ..Cluster::default() });
         model.set(1..=nodes, Active);
         for group in SHARD..SHARD + shards {
             let shard = Shard { group_id: group, replicas: vec![1], preferred_leader: 1, ..Shard::default() };
@@ -38,7 +38,7 @@ impl Model {
 
     /// Returns one shard on nodes 1 to 3, which is moving from the leaving node 3 to node 4. Node 5 is empty.
     fn moving() -> Self {
-        let mut model = Self::new(5, 1, 3, 2);
+        let mut model = Self::new(5, 1, 3);
         model.set([3], Leaving);
         assert_eq!(model.next_move(), Some((3, 4)));
         model
@@ -117,7 +117,6 @@ impl Model {
             for shard in self.view.shards() {
                 let (actual, planned) = (self.observed.shards.get_mut(&shard.group_id).unwrap(), planned_voters(shard));
                 assert!((&planned - &actual.voters).len() <= 1 && (&actual.voters - &planned).len() <= 1, "{shard:?}");
-                assert!(self.view.cluster.feature_level > 1 || (shard.version, shard.current_move) == (0, None));
                 let stays = |node: &u64| self.view.state_of(*node) == Active && self.observed.live.contains(node);
                 if planned.len() == actual.voters.len() && actual.voters.iter().all(stays) {
                     assert!(domains.crowding(planned.clone()) <= domains.crowding(actual.voters.clone()), "{shard:?}");
@@ -146,11 +145,11 @@ impl Model {
 }
 
 #[test]
-fn any_number_of_joins_and_leaves_ends_balanced_at_both_feature_levels() {
+fn any_number_of_joins_and_leaves_ends_balanced() {
     let sizes = [(3, 3, 0), (3, 3, 3), (3, 9, 1), (12, 0, 9), (5, 1, 5), (3, 0, 1), (1, 4, 0)];
     for (nodes, joining, leaving) in sizes {
-        for (shards, factor, level) in [(3, 3, 1), (3, 3, 2), (32, 3, 1), (32, 3, 2), (10, 1, 2), (7, 5, 2)] {
-            let mut model = Model::new(nodes, shards, factor, level);
+        for (shards, factor) in [(3, 3), (32, 3), (10, 1), (7, 5)] {
+            let mut model = Model::new(nodes, shards, factor);
             model.set(nodes + 1..=nodes + joining, Active);
             model.set(1..=leaving, Leaving);
             model.settle();
@@ -166,25 +165,23 @@ fn any_number_of_joins_and_leaves_ends_balanced_at_both_feature_levels() {
 
 #[test]
 fn doubling_a_cluster_of_three_shards_changes_no_leader() {
-    let mut model = Model::new(3, 3, 3, 2);
+    let mut model = Model::new(3, 3, 3);
     model.set(4..=6, Active);
     model.settle();
     assert_eq!(model.leader_changes, 0);
 }
 
 #[test]
-fn a_plan_of_an_older_version_is_cut_down_to_one_move() {
-    for (level, replicas) in [(1, [2, 3, 4]), (2, [1, 2, 3])] {
-        let mut model = Model::new(6, 1, 3, level);
-        model.put(Shard { replicas: vec![4, 5, 6], ..model.shard() }).unwrap();
-        model.plan();
-        assert_eq!((model.shard().replicas, planned_voters(&model.shard())), (replicas.into(), [2, 3, 4].into()));
-    }
+fn a_record_that_differs_from_the_voters_is_cut_down_to_one_move() {
+    let mut model = Model::new(6, 1, 3);
+    model.put(Shard { replicas: vec![4, 5, 6], ..model.shard() }).unwrap();
+    model.plan();
+    assert_eq!((model.shard().replicas, planned_voters(&model.shard())), ([1, 2, 3].into(), [2, 3, 4].into()));
 }
 
 #[test]
 fn a_silent_member_keeps_its_replicas_and_leads_only_while_it_is_expected_back() {
-    let mut model = Model::new(3, 3, 3, 2);
+    let mut model = Model::new(3, 3, 3);
     model.set([4], Active);
     (model.observed.live, model.observed.expected) = ([1, 2, 4].into(), [3].into());
     assert!(!model.plan(), "a shard that lacks a voter is not rebalanced");
@@ -237,7 +234,7 @@ fn a_move_in_progress_replaces_a_lost_voter_first() {
 
 #[test]
 fn a_leaving_voter_waits_for_a_member_that_is_down_or_is_deleting_its_replica() {
-    let mut model = Model::new(4, 1, 3, 2);
+    let mut model = Model::new(4, 1, 3);
     model.set([3], Leaving);
     model.observed.live.remove(&4);
     assert_eq!(model.next_move(), None);
@@ -252,7 +249,7 @@ fn a_leaving_voter_waits_for_a_member_that_is_down_or_is_deleting_its_replica() 
 
 #[test]
 fn full_and_drained_nodes_get_only_the_replicas_that_must_move() {
-    let mut model = Model::new(3, 6, 3, 2);
+    let mut model = Model::new(3, 6, 3);
     model.set([4], Draining);
     model.set([5], Active);
     model.observed.full.insert(5);
@@ -264,7 +261,7 @@ fn full_and_drained_nodes_get_only_the_replicas_that_must_move() {
 
 #[test]
 fn a_shard_whose_voters_are_all_drained_gets_one_that_may_lead() {
-    let mut model = Model::new(4, 1, 3, 2);
+    let mut model = Model::new(4, 1, 3);
     model.set(1..=3, Draining);
     model.settle();
     assert_eq!(model.share(4), (1, 1));
@@ -272,7 +269,7 @@ fn a_shard_whose_voters_are_all_drained_gets_one_that_may_lead() {
 
 #[test]
 fn rejects_a_stale_record_an_unknown_shard_and_a_move_to_a_leaving_node() {
-    let mut model = Model::new(4, 1, 3, 2);
+    let mut model = Model::new(4, 1, 3);
     let stale = model.shard();
     model.put(Shard { preferred_leader: 2, ..stale.clone() }).unwrap();
     model.set([4], Leaving);

@@ -77,9 +77,6 @@ pub(super) struct Reader<'a> {
 }
 
 impl ChunkSize {
-    /// The size for a reset that cannot be staged. Each later run takes at least two reads.
-    pub const WHOLE: Self = Self { events: usize::MAX, bytes: MESSAGE_BYTES_MAX, reads: 4_096 };
-
     /// Returns the size of chunks of `events` events, which allows 1 KiB for each.
     pub fn of(events: usize) -> Self {
         Self { events, bytes: events << 10, reads: 32 }

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use bristlecone_machine as machine;
 use bristlecone_machine::time::nanos;
-use bristlecone_proto::Feature;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_storage::planted;
 use tokio::time::Instant;
@@ -58,7 +57,7 @@ impl Actor {
     pub(super) fn offer_early(&mut self) {
         let meta = self.ctx.meta.borrow().clone();
         let is_ending = self.is_splitting || *self.stop.borrow();
-        if is_ending || self.is_held || meta.is_held() || !meta.has_feature(Feature::BrokerScaling) {
+        if is_ending || self.is_held || meta.is_held() {
             return;
         }
         self.early_offers.until = Some(Instant::now() + (2 * self.commit_time).clamp(WAIT_MIN, WAIT_MAX));

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::failure::v1::{CanceledFailureInfo, Failure
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
-use super::{SCHEDULED_EVENT_ID, stored_at_level_3};
+use super::{SCHEDULED_EVENT_ID, stored_mut};
 use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::workflow::fold;
@@ -85,7 +85,7 @@ pub(crate) fn record_outcome(draft: &mut Draft<'_>, run_id: &str, event: History
 
 fn close(draft: &mut Draft<'_>, run_id: &str, outcome: Outcome) {
     let (now, principal) = (timestamp(draft.now()), draft.principal());
-    if let Some(stored) = stored_at_level_3(draft, run_id) {
+    if let Some(stored) = stored_mut(draft, run_id) {
         stored.closed_by = principal.cloned();
     }
     let run = draft.run_mut(run_id);

@@ -26,10 +26,7 @@ impl Draft<'_> {
         self.align_record();
         self.make_closed_runs_due();
         self.list_priorities();
-        let is_counted = self.ctx.has_feature(Feature::Quotas);
-        if is_counted {
-            rows.extend(Some(self.count_usage()).filter(|change| !change.is_zero()).map(Row::Usage));
-        }
+        rows.extend(Some(self.count_usage()).filter(|change| !change.is_zero()).map(Row::Usage));
         for (run_id, writing) in core::mem::take(&mut self.writing) {
             self.index_due(&run_id);
             self.run_rows(&run_id, writing, &mut rows);
@@ -44,13 +41,15 @@ impl Draft<'_> {
         self.deadline_rows(&mut rows);
         self.drop_empty_record();
         if self.entity.record != self.before.record {
+            if let Some(record) = &mut self.entity.record {
+                record.is_test_format = self.ctx.has_feature(Feature::TestOnly);
+            }
             rows.push(Row::Entity(self.entity.record.clone()));
             let [before, mark] = [&self.before.record, &self.entity.record].map(|it| it.as_ref()?.mark.as_ref());
             rows.extend((before != mark).then(|| Row::Mark(mark.cloned())));
         }
         if self.drops_run_counts {
-            rows.push(Row::DropRunCounts);
-            rows.extend(is_counted.then_some(Row::DropUsage));
+            rows.extend([Row::DropRunCounts, Row::DropUsage]);
         }
         rows
     }
@@ -93,9 +92,6 @@ impl Draft<'_> {
 
     /// Copies the priority key of each changed run to where its visibility record is derived from.
     fn list_priorities(&mut self) {
-        if !self.ctx.has_feature(Feature::Api164) {
-            return;
-        }
         for run_id in self.writing.keys() {
             let Some(run) = self.entity.runs.get_mut(run_id) else { continue };
             let key = visibility::priority_key(run);

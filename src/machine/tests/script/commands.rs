@@ -128,7 +128,7 @@ impl Commands {
                 self.shell.fail_over();
                 "memory dropped\n".into()
             }
-            "current" | "ramp" | "not-polled" | "versions" | "feature-level" => self.versions(line),
+            "current" | "ramp" | "not-polled" | "versions" => self.versions(line),
             "limit" => self.limit(line),
             "workflow-limit" => {
                 let (limits, name) = (&mut self.shell.lookup.workflow_limits.workflow_types, line.or("type", ""));

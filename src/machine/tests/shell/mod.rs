@@ -47,7 +47,6 @@ pub struct Shell {
     pub limits: Limits,
     pub namespace: Namespace,
     pub lookup: lookup::Lookup,
-    pub feature_level: u32,
     pub caller_timeout_ms: u64,
     inputs: u128,
     entities: BTreeMap<String, EntitySlot>,
@@ -87,7 +86,6 @@ impl Default for Shell {
                 ..Namespace::default()
             },
             lookup: lookup::Lookup::default(),
-            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
             caller_timeout_ms: 0,
             inputs: 0,
             entities: BTreeMap::new(),
@@ -121,7 +119,7 @@ impl Shell {
             namespaces: &self.lookup,
             caller_timeout_ms: self.caller_timeout_ms,
             schedule_starts_max: usize::MAX,
-            feature_level: self.feature_level,
+            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
             request_id_version: 0,
         };
         let step = step(&slot.entity, &input, &ctx);

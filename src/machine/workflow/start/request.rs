@@ -126,6 +126,7 @@ fn check_attached(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>
     validate::priority(request.priority.as_ref()).map_err(reply::invalid_argument)?;
     validate::versioning_override(request.versioning_override.as_ref(), ctx.limits).map_err(invalid)?;
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
-    validate::serialization_context(&mut request.propagated_nexus_serialization_context, ctx).map_err(invalid)?;
+    validate::serialization_context(request.propagated_nexus_serialization_context.as_ref(), ctx.limits)
+        .map_err(invalid)?;
     callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Workflow, ctx)
 }

@@ -30,7 +30,7 @@ pub(super) fn checked<'a>(request: &'a Request, ctx: &StepContext<'_>) -> Result
         return Ok(Cow::Borrowed(request));
     }
     let mut request = request.clone();
-    validate::serialization_context(&mut request.propagated_nexus_serialization_context, ctx)
+    validate::serialization_context(request.propagated_nexus_serialization_context.as_ref(), ctx.limits)
         .map_err(reply::invalid_argument)?;
     callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Update, ctx)?;
     if !request.completion_callbacks.is_empty() && request.request_id.is_empty() {

@@ -1,6 +1,5 @@
 //! Workflow task timeouts.
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::TaskPaging;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskTimedOutEventAttributes;
@@ -21,7 +20,7 @@ pub(crate) fn extend(draft: &mut Draft<'_>, run_id: &str, paging: &TaskPaging) -
             && paging.next_event_id > task.extended_at_event_id
             && now - since >= duration_nanos(task.start_to_close_timeout.as_ref()) / 4
     });
-    if !is_due || !run.is_running() || !draft.ctx().has_feature(Feature::LargeRuns) {
+    if !is_due || !run.is_running() {
         return false;
     }
     draft.begin_quietly(run_id);

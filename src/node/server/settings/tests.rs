@@ -42,6 +42,14 @@ fn the_console_needs_a_port_and_yields_to_headless() {
 }
 
 #[test]
+fn only_its_flag_enables_the_test_level() {
+    let levels = |flags: &str| config(&format!("--data-dir /d {flags}")).expect(flags).feature_levels();
+    assert_eq!(levels(""), FeatureLevels::SUPPORTED);
+    assert_eq!(levels("--test-feature-level"), FeatureLevels::WITH_TEST_LEVEL);
+    assert_eq!(levels("--test-feature-level --feature-level-max 3"), FeatureLevels::SUPPORTED);
+}
+
+#[test]
 fn applies_defaults_for_a_new_cluster() {
     let config = config("--data-dir /d --bootstrap").expect("valid flags");
     assert_eq!(config.listen.to_string(), "127.0.0.1:7233");
@@ -110,7 +118,9 @@ fn rejects_invalid_settings_with_a_hint() {
         ("--data-dir /d --set limit.x=1,limit.maxIDLength=x", "limit.maxIDLength: \"x\" is not a whole number"),
         ("--data-dir /d --memory-limit 1GB", "neither a size"),
         ("--data-dir /d --memory-limit 255MiB", "needs at least 256 MiB"),
-        ("--data-dir /d --feature-level-max 999", "this version supports feature levels"),
+        ("--data-dir /d --feature-level-max 2", "this version supports only feature level 3"),
+        ("--data-dir /d --feature-level-max 4", "this version supports only feature level 3"),
+        ("--data-dir /d --feature-level-max 999 --test-feature-level", "this version supports feature levels"),
         ("--data-dir /d --listn x", "unexpected argument"),
     ] {
         let error = config(argv).expect_err(argv);

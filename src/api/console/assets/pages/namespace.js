@@ -22,7 +22,7 @@ export function render(root, { params: { namespace }, signal }) {
     actions: h('a', { class: 'button', href: href('namespaces', namespace, 'workflows') }, 'Open workflows'),
   }), body);
   const call = (method) => rpc(method, { namespace }, { signal });
-  // Usage is not counted until an upgrade is finalized.
+  // The page is useful without the usage.
   const load = () => Promise.all([
     call('DescribeNamespace'), call('ListSearchAttributes'), call('DescribeUsage').catch(() => null),
     loadMigration(namespace, signal),

@@ -213,9 +213,9 @@ impl Run<'_> {
     }
 }
 
-/// Classifies a failed search. A query that is invalid, or needs a higher feature level, fails the job.
+/// Classifies a failed search. An invalid query fails the job.
 fn search_failed(rejection: Rejection) -> AttemptOutcome {
-    if matches!(rejection.code, code::INVALID_ARGUMENT | code::FAILED_PRECONDITION) {
+    if rejection.code == code::INVALID_ARGUMENT {
         AttemptOutcome::Invalid(rejection.message)
     } else {
         AttemptOutcome::Failed(rejection)

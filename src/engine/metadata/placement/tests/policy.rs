@@ -1,6 +1,5 @@
 //! Tests of failure domains, disks, rebuilds, splits and the operator's controls.
 
-use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::admin::rebalance_step;
 use bristlecone_proto::backup::{self, BaseProgress, Progress};
 use bristlecone_proto::node::ConfigurePlacement;
@@ -17,9 +16,8 @@ impl Model {
     /// Returns a settled cluster with three shards, or more if it has split. `places` is as for [`Model::join`].
     fn in_places(places: &str, replication_factor: u32) -> Self {
         let mut model = Self::default();
-        let (feature_level, next_group_id) = (FEATURE_LEVEL_MAX, SHARD + 3);
-        let cluster =
-            Cluster { replication_factor, feature_level, next_node_id: 1, next_group_id, ..Cluster::default() };
+        let next_group_id = SHARD + 3;
+        let cluster = Cluster { replication_factor, next_node_id: 1, next_group_id, ..Cluster::default() };
         model.write(&Key::Cluster, &cluster);
         model.join(places);
         for (group, n) in (SHARD..).zip(0..3_u32) {
@@ -255,13 +253,10 @@ fn splits_wait_only_for_a_base_that_makes_progress() {
 }
 
 #[test]
-fn a_development_server_and_an_older_cluster_split_nothing() {
+fn a_development_server_splits_nothing() {
     let mut model = Model::in_places("a", 1);
     (model.actual().data_bytes, model.actual().oversized_for) = (2 * SHARD_BYTES_MAX, OVERSIZED_TIME);
     model.observed.nodes.insert(1, ObservedNode { is_development: true, ..ObservedNode::default() });
-    assert!(!model.plan());
-    model.observed.nodes.clear();
-    model.view.cluster.feature_level = 2;
     assert!(!model.plan());
 }
 
@@ -278,7 +273,7 @@ fn a_split_that_cannot_finish_holds_up_only_its_own_shard() {
 
 /// Returns a shard on nodes 1 to 3 that has begun to replace the lost node 3 with node 4, during a stuck split.
 fn rebuilding_during_a_split() -> Model {
-    let mut model = Model::new(4, 1, 3, FEATURE_LEVEL_MAX);
+    let mut model = Model::new(4, 1, 3);
     model.write(&Key::Cluster, &Cluster { next_group_id: SHARD + 1, ..model.view.cluster.clone() });
     model.put(Shard { end_slot: 1_024, ..model.shard() }).unwrap();
     model.call(Kind::BeginSplit(model.shard())).unwrap();
@@ -434,7 +429,7 @@ fn meta_voters_are_spread_and_are_three_if_five_would_give_a_zone_the_majority()
 #[test]
 fn a_lower_replication_factor_drops_the_voters_that_are_down_first() {
     for state in [Active, Leaving] {
-        let mut model = Model::new(5, 1, 5, FEATURE_LEVEL_MAX);
+        let mut model = Model::new(5, 1, 5);
         model.view.cluster.replication_factor = 3;
         model.set([3], state);
         model.silence(&[4, 5], Duration::ZERO);
@@ -444,7 +439,7 @@ fn a_lower_replication_factor_drops_the_voters_that_are_down_first() {
 
 #[test]
 fn a_voter_is_not_dropped_after_all_if_the_quorum_has_come_to_need_it() {
-    let mut model = Model::new(3, 1, 3, FEATURE_LEVEL_MAX);
+    let mut model = Model::new(3, 1, 3);
     model.view.cluster.replication_factor = 1;
     assert_eq!(model.next_move(), Some((3, 0)));
     model.silence(&[2], Duration::ZERO);
@@ -460,8 +455,6 @@ fn settings_are_validated() {
         model.configure(|it| it.rebuild_after = Some(prost_types::Duration { seconds, nanos: 0 })).unwrap_err();
     }
     assert_eq!(settings(&model.view.cluster).rebuild_after.unwrap().seconds, 600);
-    model.view.cluster.feature_level = 2;
-    assert!(model.configure(|it| it.is_frozen = Some(true)).unwrap_err().contains("feature level 3"));
 }
 
 #[test]

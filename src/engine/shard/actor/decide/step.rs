@@ -13,7 +13,6 @@ use bristlecone_machine as machine;
 use bristlecone_machine::input::{Class, Properties};
 use bristlecone_machine::time::RealTime;
 use bristlecone_machine::{Entity, Row, SoftStartedTask, Step, StepContext, reply};
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::{EntityId, Input, Reply, input};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::planted;
@@ -105,7 +104,7 @@ impl Actor {
         {
             return rejected(exhausted.into());
         }
-        let appended = self.append_to_batch(request, &context, step)?;
+        let appended = self.append_to_batch(request, step)?;
         Ok(self.install_step(request, appended))
     }
 
@@ -154,15 +153,10 @@ impl Actor {
         Ok(step)
     }
 
-    fn append_to_batch(
-        &mut self,
-        request: StepRequest<'_>,
-        context: &StepContext<'_>,
-        step: Step,
-    ) -> Result<Appended, CallError> {
+    fn append_to_batch(&mut self, request: StepRequest<'_>, step: Step) -> Result<Appended, CallError> {
         let StepRequest { key, input, namespace, settings, .. } = request;
         let batch_bytes_before = self.pending.bytes();
-        let has_large_payloads = settings.core.extra_payload_bytes() > 0 && context.has_feature(Feature::LargeRuns);
+        let has_large_payloads = settings.core.extra_payload_bytes() > 0;
         let limits = self.proposer.limits().with_large_payloads(has_large_payloads);
         let (step, history) = self.append_step(key, input, step, namespace, (limits, settings.quotas))?;
         Ok(Appended { step, history, batch_bytes_before })

@@ -4,7 +4,6 @@
 //!   `unversioned` stands for unversioned workers.
 //! - `not-polled shop:1 queue=other`: removes a queue from a version.
 //! - `versions`: prints the versioning state of the current run.
-//! - `feature-level 1`: sets the feature level.
 //! - `version=shop:1` gives the worker's version in `take`, `take-activity`, `complete` and an eager `start`. With
 //!   `complete`, add the behavior: `pinned` or `auto-upgrade`.
 //! - `pin=shop.1`, `once=shop:1` or `auto-upgrade` gives an override in `start`, `options` and `child`.
@@ -37,7 +36,6 @@ impl Commands {
                 (route.ramping, route.ramp_percentage) = (target, line.number("percent").unwrap_or(0) as f32);
             }
             "not-polled" => drop(lookup.missing_queues.insert((target.version, queue))),
-            "feature-level" => self.shell.feature_level = line.arg().parse().expect("a feature level"),
             _ => return self.print_versions(line),
         }
         "set\n".into()

@@ -27,7 +27,6 @@ const CLOCK_STEP_MS_MIN = 5000;
  * @returns {Cluster}
  */
 export function describeCluster(status) {
-  if (!status.overview) throw new Error('The node runs an older version, which cannot serve this page.');
   const members = new Map(status.members.map((member) => [member.nodeId, member]));
   const nodes = status.overview.nodes.map((node) => ({
     ...node,
