@@ -120,7 +120,7 @@ pub fn fields(key: &Key) -> Option<&'static [&'static str]> {
 pub fn apply(settings: &mut Settings, given: &[Setting]) -> anyhow::Result<()> {
     let (errors, others): (Vec<_>, Vec<_>) =
         set_all(settings, given).into_iter().partition(|problem| problem.severity == Severity::Error);
-    for problem in others {
+    for problem in others.iter().filter(|it| it.severity != Severity::Note || !names::is_set_by_sdks(&it.key)) {
         problem.log("command line");
     }
     anyhow::ensure!(errors.is_empty(), "{}", problem::joined(&errors));

@@ -28,6 +28,10 @@ const ALIASES: [(&str, &str); 11] = [
 /// A key newer than [`KNOWN`] that chooses between Temporal's two schedulers. The Go SDK's test environment sets it.
 const SCHEDULER_ROLLOUT: &str = "history.chasmSchedulerCreationRolloutPercent";
 
+/// The keys without effect that the SDKs' test environments pass to every development server.
+const SET_BY_SDKS: [&str; 3] =
+    ["frontend.enableServerVersionCheck", "system.forceSearchAttributesCacheRefreshOnRead", SCHEDULER_ROLLOUT];
+
 /// Keys for features that are always enabled here, each with a description of the feature.
 const ALWAYS_ON: [(&str, &str); 11] = [
     ("activity.startDelayEnabled", "the start delay of activities"),
@@ -126,6 +130,11 @@ fn shared_nexus_key(name: &str) -> Option<&'static Key> {
 #[cfg(test)]
 pub fn is_in_any_release(name: &str) -> bool {
     is_known(name) || contains_key(OTHER_RELEASES, name)
+}
+
+/// Returns whether SDKs set this key without being asked to. A note about it would only confuse their users.
+pub(super) fn is_set_by_sdks(name: &str) -> bool {
+    SET_BY_SDKS.iter().any(|key| key.eq_ignore_ascii_case(name))
 }
 
 /// Returns whether Temporal v1.31 has this key.
