@@ -5,6 +5,8 @@
 //! Flags override `BRISTLECONE_*` variables, which override the file. Conflicting settings are rejected with a message
 //! that says how to fix them.
 
+mod alternatives;
+
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,6 +23,7 @@ use bristlecone_objects::Keys;
 use bristlecone_proto::FeatureLevels;
 use serde::Deserialize;
 
+pub use self::alternatives::ALTERNATIVES;
 use super::archival_flags::{ArchivalFlags, ArchivePart};
 use super::console_flags::{ConsoleFlags, parse_ip};
 use super::membership;
@@ -337,8 +340,9 @@ impl Settings {
         parsed.with_context(|| format!("invalid configuration file {}", path.display()))
     }
 
-    /// Fills in each unset setting from `other`.
+    /// Fills in each unset setting from `other`, unless one of its [alternatives](ALTERNATIVES) is set.
     pub fn or(self, other: Self) -> Self {
+        let other = other.without_alternatives_to(&self);
         Self {
             data_dir: self.data_dir.or(other.data_dir),
             node_name: self.node_name.or(other.node_name),

@@ -160,6 +160,19 @@ fn flags_override_the_file() {
 }
 
 #[test]
+fn flags_override_their_alternatives_in_the_file() {
+    let merged =
+        |flag: &str, file: &str| Line::parse_from(["start", flag]).settings.or(toml::from_str(file).expect("toml"));
+    assert_eq!(merged("--no-http", "http-port = 1").http_port, None);
+    assert_eq!(merged("--no-http=false", "http-port = 1").http_port, Some(1));
+    assert_eq!(merged("--ui-port=1", "headless = true").headless, None);
+    assert_eq!(merged("--bootstrap-expect=3", "bootstrap = true").bootstrap, Some(true));
+    assert!(merged("--join-token-file=f", "join-token = 't'").join_token.is_none());
+    let tls = merged("--tls-dir=d", "tls-cert = 'c'\ntls-key = 'k'\ntls-client-ca = 'a'");
+    assert_eq!((tls.tls_cert, tls.tls_key, tls.tls_client_ca), (None, None, Some("a".into())));
+}
+
+#[test]
 fn the_shutdown_delay_needs_a_unit() {
     let shutdown_delay = |text: &str| duration("--shutdown-delay", text);
     assert_eq!(shutdown_delay("1m30s").ok(), Some(Duration::from_secs(90)));
