@@ -274,7 +274,7 @@ def test_missing_unavailable_and_quarantined_runs(page, client, queue):
     banner = open_run(page, start(client, queue, start_delay=HOUR))
     expect(page.get_by_role("heading", name="Temporarily unavailable")).to_be_visible()
     error.update(code=9, message="the workflow is quarantined: corrupt rows")
-    expect(banner).to_contain_text("bristlecone cluster release")
+    expect(banner).to_contain_text("bristlecone quarantine release")
     page.unroute("**/DescribeWorkflowExecution")
     expect(banner).to_contain_text("begins after its start delay")
 

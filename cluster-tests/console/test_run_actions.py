@@ -103,7 +103,7 @@ def test_pages_say_what_is_turned_off_or_soft_deleted(open_page, dev_server):
     assert visitor.rpc("SoftDeleteNamespace", namespace="default").status == 200
     for path in "", "/workflows", "/attention", "/task-queues", "/workflow-limits":
         page.goto(f"/namespaces/default{path}")
-        expect(page.get_by_text("bristlecone cluster undelete default")).to_be_visible()
+        expect(page.get_by_text("bristlecone namespace undelete --namespace default")).to_be_visible()
 
 
 def test_an_update_is_rejected_or_shows_its_result(page, client, queue, screenshot):

@@ -98,7 +98,7 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
         await asyncio.gather(everyone("wait"), asyncio.to_thread(cluster.start_all))
 
         cutover_began = time.time_ns()
-        cutover = asyncio.create_task(migrate("cutover", "--quiet-for=0s", "--max-pause=8s", "--watch=1s"))
+        cutover = asyncio.create_task(migrate("cutover", "--quiet-for=0s", "--max-pause=8s", "--watch-for=1s"))
         await until(lambda: cutover.done() or phase() != "copying", "the cutover to begin")
         cluster.kill(3)
         await cutover

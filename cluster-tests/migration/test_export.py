@@ -193,7 +193,7 @@ async def test_namespaces_return_to_the_temporal_they_came_from_although_its_cac
             await resting_order(there, "order", search_attributes=CUSTOMER)
             await counted(there, "counter", [1, 2])
         await asyncio.to_thread(cluster.migrate, "start", name, "--temporal-address", temporal.address, "--wait")
-        await asyncio.to_thread(cluster.migrate, "cutover", name, "--quiet-for=0s", "--max-pause=30s", "--watch=1s")
+        await asyncio.to_thread(cluster.migrate, "cutover", name, "--quiet-for=0s", "--max-pause=30s", "--watch-for=1s")
         here = await cluster.connect(name)
         await here.get_workflow_handle("order").signal(Order.note, "here")
         await every_second(here, "paused", paused=True)
@@ -371,7 +371,7 @@ async def test_schedules_and_restores_wait_for_an_export(cluster, temporal, tmp_
 
     exporting = asyncio.create_task(export(cluster, name, temporal, "--max-pause=2m", succeeds=False))
     await until(lambda: migration().get("phase") == "PHASE_EXPORT_QUIESCING", "the pause")
-    restore = "restore", "history", "-n", name, "--workflow-id=other", tmp_path / "busy.json"
+    restore = "workflow", "restore", "-n", name, "--workflow-id=other", "--from-history", tmp_path / "busy.json"
     assert "is being migrated" in cluster.cli(*restore, succeeds=False)
     # Three of the schedule's times pass. One action may have been on its way.
     began = time.time()

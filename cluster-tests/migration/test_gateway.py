@@ -256,7 +256,7 @@ async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, t
 
         followed = asyncio.create_task(follow())
         await basket.signal(Basket.add, "before")
-        await migrate(cluster, "cutover", namespace, *CUTOVER, "--watch=1m")
+        await migrate(cluster, "cutover", namespace, *CUTOVER, "--watch-for=1m")
         # Otherwise it would wait for a minute, and a Go worker might poll nothing else meanwhile.
         assert not (await asyncio.wait_for(sticky, 30)).task_token
         assert len((await service.list_workflow_executions(runs)).executions) == 1
@@ -306,7 +306,7 @@ async def test_a_node_that_missed_the_cutover_acknowledges_nothing_for_temporal(
     cluster.processes[3].send_signal(signal.SIGSTOP)
     try:
         during = asyncio.create_task(stale.get_workflow_handle("basket").signal("during", rpc_timeout=LONG["timeout"]))
-        await migrate(cluster, "cutover", namespace, *CUTOVER, "--watch=1s")
+        await migrate(cluster, "cutover", namespace, *CUTOVER, "--watch-for=1s")
         await basket.signal("after")
     finally:
         cluster.processes[3].send_signal(signal.SIGCONT)
@@ -323,8 +323,8 @@ def test_temporals_admin_service_names_its_replacements(cluster):
     with grpc.secure_channel(cluster.address(), credentials, [("grpc.enable_http_proxy", 0)]) as channel:
         for method, replacement in [
             ("DescribeMutableState", "temporal workflow describe"),
-            ("ImportWorkflowExecution", "bristlecone restore"),
-            ("GetDLQTasks", "bristlecone cluster quarantined"),
+            ("ImportWorkflowExecution", "bristlecone workflow restore"),
+            ("GetDLQTasks", "bristlecone quarantine list"),
             ("StreamWorkflowReplicationMessages", "bristlecone migrate"),
         ]:
             with pytest.raises(grpc.RpcError) as caught:

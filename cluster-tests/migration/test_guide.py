@@ -28,7 +28,7 @@ async def test_the_commands_move_a_running_workflow(temporal, cluster, namespace
     output = [cluster.run("env", "-C", tmp_path, *variables, "bash", "-euc", block) for block in blocks]
 
     plan, settings, _, listing, _ = output
-    assert "Nothing prevents a cutover" in plan
+    assert "There are no blockers" in plan
     assert "history.persistenceMaxQPS" in settings
     assert "order-1" in listing
     moved = (await cluster.connect(namespace)).get_workflow_handle("order-1", run_id=started.result_run_id)

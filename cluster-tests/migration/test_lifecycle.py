@@ -150,7 +150,7 @@ async def test_a_namespace_is_copied_verified_and_taken_over(cluster, temporal, 
     verification = (await migrate("verify"))["verification"]
     assert (verification["runs_equal"], verification["runs_different"]) == (3, 0)
 
-    status = await migrate("cutover", *PATIENT, "--watch=0s")
+    status = await migrate("cutover", *PATIENT, "--watch-for=0s")
     assert (status["cutover"]["failure"], direct_writers(status)) == ("", [])
     await client.get_workflow_handle("open").signal("add", "local")
     async with worker(client):
@@ -181,7 +181,7 @@ async def test_a_direct_writer_blocks_the_cutover_and_is_reported_after_it(clust
     assert status["phase"] == "copying"
     assert [it["subject"] for it in direct_writers(status)] == ["client starter", "client straggler"]
 
-    assert direct_writers(await migrate("cutover", *PATIENT, "--watch=1m")) == []
+    assert direct_writers(await migrate("cutover", *PATIENT, "--watch-for=1m")) == []
     assert len((await moved.get_workflow_handle("order").fetch_history()).events) == 5
     await straggler.get_workflow_handle("order").signal("add", "lost")
     [finding] = direct_writers(await migrate.until(direct_writers, "the late write"))
@@ -245,7 +245,7 @@ async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster,
     await migrate.start()
     client = await cluster.connect(namespace)
     await client.get_schedule_handle("wordy").unpause(note="short")
-    assert (await migrate("cutover", *PATIENT, "--watch=0s"))["findings"] == []
+    assert (await migrate("cutover", *PATIENT, "--watch-for=0s"))["findings"] == []
     await ran_every_second_once(client, "wordy")
     await ran_every_second_once(client, "jittery")
     await client.get_schedule_handle("jittery").pause()
@@ -289,7 +289,7 @@ async def test_settings_that_no_listing_shows_are_taken_over(cluster, temporal, 
         queue = {"namespace": namespace, "task_queue_type": TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY}
         limit = {"update_queue_rate_limit": {"rate_limit": {"requests_per_second": 7}}}
         await service.update_task_queue_config(api.UpdateTaskQueueConfigRequest(**queue, task_queue="unused", **limit))
-        await migrate("cutover", *PATIENT, "--watch=0s")
+        await migrate("cutover", *PATIENT, "--watch-for=0s")
         await migrate.until(lambda status: status["phase"] == "completed", "the end of the watch")
     described = await service.describe_worker_deployment(api.DescribeWorkerDeploymentRequest(**deployment))
     assert described.worker_deployment_info.routing_config.current_deployment_version.build_id == "b1"

@@ -1,4 +1,4 @@
-"""Mistakes that an operator can make with `migrate` and `restore`, which must not harm what is running."""
+"""Mistakes that an operator can make with `migrate` and `workflow restore`, which must not harm what is running."""
 
 import json
 
@@ -29,8 +29,9 @@ async def test_a_copy_of_a_child_does_not_report_to_the_original_parent(cluster,
     await calls.complete("parent", child("child"))
     await calls.poll("child")
     file.write_text(cluster.temporal("workflow", "show", "-n", original, "-w", "child", "--output=json"))
-    assert "pass --source-namespace" in cluster.cli("restore", "history", "-n", copy, file, succeeds=False)
-    cluster.cli("restore", "history", "-n", copy, file, "--source-namespace", original)
+    from_file = "workflow", "restore", "-n", copy, "--from-history", file
+    assert "pass --source-namespace" in cluster.cli(*from_file, succeeds=False)
+    cluster.cli(*from_file, "--source-namespace", original)
     started = (await Calls(await cluster.connect(copy)).events("child"))[0].workflow_execution_started_event_attributes
     assert started.parent_workflow_namespace == copy
 
@@ -39,6 +40,6 @@ def test_a_copy_of_a_namespace_does_not_use_the_originals_archive(cluster):
     original = cluster.create_namespace("orders", historyArchivalState="ARCHIVAL_STATE_ENABLED")
     copy, uri = f"{original}-copy", f"file://{cluster.directory}/backups"
     cluster.cli("backup", "run", "--to", uri)
-    cluster.cli("restore", "backup", "--from", uri, "--all", "-n", copy, "--source-namespace", original)
+    cluster.cli("workflow", "restore", "--from-backup", uri, "--all", "-n", copy, "--source-namespace", original)
     described = json.loads(cluster.temporal("operator", "namespace", "describe", "-n", copy, "--output=json"))
     assert described["config"]["historyArchivalState"] == "ARCHIVAL_STATE_DISABLED"

@@ -1,4 +1,4 @@
-"""`bristlecone restore`: from a backup, an archive and history JSON into a running cluster."""
+"""`bristlecone workflow restore`: from a backup, an archive and history JSON into a running cluster."""
 
 import asyncio
 import json
@@ -38,21 +38,26 @@ from orders import (
 LONELY = "--allow-missing-children"
 
 
-def restore(cluster, source, namespace, *arguments):
+def restore(cluster, namespace, *arguments):
     """Returns the numbers of restored and of existing runs and schedules."""
-    counts = json.loads(cluster.cli("restore", source, "-n", namespace, *arguments, "--output=json"))
+    counts = json.loads(cluster.cli("workflow", "restore", "-n", namespace, *arguments, "--output=json"))
     return counts["restored"], counts["existed"]
+
+
+def refusal(cluster, namespace, *arguments):
+    """Returns the output of a restore that must fail."""
+    return cluster.cli("workflow", "restore", "-n", namespace, *arguments, succeeds=False)
 
 
 def back_up(cluster):
     """Returns the flags that select a new restore point."""
     uri = f"file://{cluster.directory}/backups"
     cluster.cli("backup", "run", "--to", uri)
-    return "--from", uri, "--to", datetime.now(UTC).isoformat()
+    return "--from-backup", uri, "--at", datetime.now(UTC).isoformat()
 
 
 async def interrupt(cluster, namespace, *arguments):
-    """Runs `restore backup`, and kills it once it has sent part of a large run."""
+    """Runs `workflow restore`, and kills it once it has sent part of a large run."""
     has_sent = asyncio.Event()
 
     async def copy(reader, writer, budget):
@@ -68,7 +73,7 @@ async def interrupt(cluster, namespace, *arguments):
 
     server = await asyncio.start_server(relay, "127.0.0.1", 0)
     address = {"TEMPORAL_ADDRESS": f"127.0.0.1:{server.sockets[0].getsockname()[1]}"}
-    command = PROGRAM, "restore", "backup", "-n", namespace, *arguments
+    command = PROGRAM, "workflow", "restore", "-n", namespace, *arguments
     process = await asyncio.create_subprocess_exec(*command, env=os.environ | cluster.variables() | address)
     await asyncio.wait_for(has_sent.wait(), TIMEOUT)
     process.kill()
@@ -116,7 +121,7 @@ async def test_a_backup_brings_back_workflows_and_then_their_namespace(cluster):
         await large.signal(Part.deliver, "x" * 450_000)
     action = ScheduleActionStartWorkflow(Part.run, id="nightly", task_queue=QUEUE)
     await client.create_schedule("nightly", Schedule(action, ScheduleSpec(cron_expressions=["0 3 29 2 *"])))
-    cluster.cli("workflow-limit", "set", "-n", name, "--type=Order", "--max=1")
+    cluster.cli("workflow", "limit", "set", "-n", name, "--type=Order", "--max=1")
     second = await client.start_workflow(Order.run, id="second", task_queue="nobody")
     before = {it: await events_of(client, it) for it in ("order", "counter", "large")}
     point = back_up(cluster)
@@ -124,19 +129,19 @@ async def test_a_backup_brings_back_workflows_and_then_their_namespace(cluster):
     for workflow_id in before:
         await delete(cluster, client, workflow_id)
     await client.get_schedule_handle("nightly").delete()
-    assert restore(cluster, "backup", name, *point, "-w", "large", "-w", "counter", "-s", "nightly") == (5, 0)
+    assert restore(cluster, name, *point, "-w", "large", "-w", "counter", "-s", "nightly") == (5, 0)
     assert [await events_of(client, it) for it in ("counter", "large")] == [before["counter"], before["large"]]
     assert (await client.get_schedule_handle("nightly").describe()).info.next_action_times
     await large.signal(Part.deliver, "newer")
-    assert restore(cluster, "backup", name, *point, "-w", "large") == (0, 1)
+    assert restore(cluster, name, *point, "-w", "large") == (0, 1)
     assert len(await events_of(client, "large")) == len(before["large"]) + 1
-    output = cluster.cli("restore", "backup", "-n", name, *point, "-w", "unknown", succeeds=False)
+    output = refusal(cluster, name, *point, "-w", "unknown")
     assert "does not have it" in output
 
     other = await client.start_workflow(Part.run, id="order", task_queue=QUEUE)
-    assert "another open run" in cluster.cli("restore", "backup", "-n", name, *point, "-w", "order", succeeds=False)
+    assert "another open run" in refusal(cluster, name, *point, "-w", "order")
     await other.terminate()
-    assert restore(cluster, "backup", name, *point, "-w", "order") == (1, 0)
+    assert restore(cluster, name, *point, "-w", "order") == (1, 0)
     async with worker(client):
         # Its deletion has terminated its child, and it learns so.
         await client.get_workflow_handle("order").signal(Order.ship)
@@ -147,7 +152,7 @@ async def test_a_backup_brings_back_workflows_and_then_their_namespace(cluster):
 
     namespace_id = cluster.rpc("DescribeNamespace", namespace=name)["namespaceInfo"]["id"]
     cluster.temporal("operator", "namespace", "delete", "-n", name, "--yes")
-    assert "not found" in cluster.cli("restore", "backup", "-n", name, *point, "-w", "order", succeeds=False)
+    assert "not found" in refusal(cluster, name, *point, "-w", "order")
     await interrupt(cluster, name, *point, "--all")
     with pytest.raises(RPCError, match="being restored"):
         await client.workflow_service.signal_workflow_execution(
@@ -156,7 +161,7 @@ async def test_a_backup_brings_back_workflows_and_then_their_namespace(cluster):
             )
         )
     assert name in cluster.temporal("operator", "namespace", "list")
-    assert sum(restore(cluster, "backup", name, *point, "--all")) == 9
+    assert sum(restore(cluster, name, *point, "--all")) == 9
     assert await events_of(client, "large") == before["large"]
     described = cluster.temporal("operator", "namespace", "describe", "-n", name)
     assert "For sale" in described and namespace_id in described
@@ -189,7 +194,7 @@ async def test_a_half_restored_namespace_can_be_deleted_and_restored_again(clust
 
     cluster.temporal(*deletion)
 
-    assert restore(cluster, "backup", name, *point, "--all") == (1, 0)
+    assert restore(cluster, name, *point, "--all") == (1, 0)
 
 
 async def test_an_archived_failure_can_be_restored_and_reset(cluster, monkeypatch):
@@ -200,13 +205,13 @@ async def test_an_archived_failure_can_be_restored_and_reset(cluster, monkeypatc
         failed = await client.start_workflow(Invoice.run, False, id="failed", task_queue=QUEUE)
         with pytest.raises(WorkflowFailureError):
             await failed.result()
-    before, archive = await events_of(client, "failed"), ("--from", f"file://{cluster.directory}/archive")
+    before, archive = await events_of(client, "failed"), ("--from-archive", f"file://{cluster.directory}/archive")
     by_query = *archive, "--source-namespace", name, "--query", "ExecutionStatus = 'Failed'"
-    await until(lambda: restore(cluster, "archive", other, *by_query) == (1, 0), "the archival")
+    await until(lambda: restore(cluster, other, *by_query) == (1, 0), "the archival")
     assert await events_of(await cluster.connect(other), "failed") == before
 
     await delete(cluster, client, "failed")
-    assert restore(cluster, "archive", name, *archive, "-w", "failed") == (1, 0)
+    assert restore(cluster, name, *archive, "-w", "failed") == (1, 0)
     monkeypatch.setattr(Invoice, "is_broken", False)
     reset = ResetWorkflowExecutionRequest(
         namespace=name,
@@ -237,7 +242,7 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
         ([events[0] | {"userMetadata": {"summary": {"data": {"decoded": True}}}}], "encoded payloads"),
     ]:
         bad.write_text(json.dumps({"events": history}))
-        assert problem in cluster.cli("restore", "history", "-n", name, bad, origin, LONELY, succeeds=False)
+        assert problem in refusal(cluster, name, "--from-history", bad, origin, LONELY)
     assert (await client.count_workflows()).count == 0
 
     # tctl shortens the values of enums, and the web UI may put the newest event first.
@@ -247,9 +252,9 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
         json.dumps(events[::-1]),
     )
     files[0].write_text(f'{{"events": {short}}}')
-    assert '["order-late"]' in cluster.cli("restore", "history", "-n", name, files[0], origin, succeeds=False)
-    assert restore(cluster, "history", name, *files, origin) == (2, 0)
-    assert restore(cluster, "history", name, files[0], origin) == (0, 1)
+    assert '["order-late"]' in refusal(cluster, name, "--from-history", files[0], origin)
+    assert restore(cluster, name, "--from-history", *files, origin) == (2, 0)
+    assert restore(cluster, name, "--from-history", files[0], origin) == (0, 1)
     async with worker(client), worker(client, SLOW_QUEUE):
         await client.get_workflow_handle("order").signal(Order.ship)
         assert await client.get_workflow_handle("order").result() == ["early", "late", "packed"]
@@ -258,9 +263,9 @@ async def test_histories_from_temporal_continue_here_and_bad_ones_leave_nothing(
     await delete(cluster, client, "order-late")
     # Another run with the child's workflow id would never report to the parent.
     await client.start_workflow(Part.run, id="order-late", task_queue="nobody")
-    assert '["order-late"]' in cluster.cli("restore", "history", "-n", name, files[0], origin, succeeds=False)
+    assert '["order-late"]' in refusal(cluster, name, "--from-history", files[0], origin)
     await delete(cluster, client, "order-late")
-    assert restore(cluster, "history", name, files[0], origin, LONELY) == (1, 0)
+    assert restore(cluster, name, "--from-history", files[0], origin, LONELY) == (1, 0)
     async with worker(client):
         await client.get_workflow_handle("order").signal(Order.ship)
         with pytest.raises(WorkflowFailureError):
@@ -280,20 +285,20 @@ async def test_restored_runs_count_towards_workflow_limits(cluster, temporal, na
     for id, length in ("deep", None), ("begun", None), ("new", None), ("child", 1):
         events = list(map(MessageToDict, (await theirs.events(id))[:length]))
         (tmp_path / id).write_text(json.dumps({"events": events}))
-    cluster.cli("workflow-limit", "set", "-n", name, "--all-types", "--max=1")
+    cluster.cli("workflow", "limit", "set", "-n", name, "--all-types", "--max=1")
     ours = Calls(await cluster.connect(name))
 
     assert restore(
         cluster,
-        "history",
         name,
+        "--from-history",
         tmp_path / "deep",
         tmp_path / "begun",
         tmp_path / "child",
         "--source-namespace",
         namespace,
     ) == (3, 0)
-    assert restore(cluster, "history", name, tmp_path / "new") == (1, 0)
+    assert restore(cluster, name, "--from-history", tmp_path / "new") == (1, 0)
 
     assert await ours.events("deep") == await theirs.events("deep")
     await ours.complete("child", finish())

@@ -148,7 +148,7 @@ async def test_chasm_schedules_with_jitter_survive_a_rollback_and_are_refused_by
         assert times == list(range(times[0], times[-1] + 1, 10))
         assert (await source.get_schedule_handle("often").describe()).schedule.spec.jitter == 10 * SECOND
 
-        await migrate("cutover", *PATIENT, "--watch=1s")
+        await migrate("cutover", *PATIENT, "--watch-for=1s")
         await migrate.until(lambda status: status["phase"] == "completed", "the end of the watch")
         output = await export(cluster, namespace, temporal, "--temporal-namespace=back", succeeds=False)
         assert "would skip its next time" in output

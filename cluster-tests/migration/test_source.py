@@ -20,7 +20,7 @@ def plan(namespace, address, *flags, code=0):
     command = [PROGRAM, "migrate", "plan", "-n", namespace, "--temporal-address", address, "-o", "json", *flags]
     result = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=TIMEOUT)
     assert result.returncode == code, result.stdout + result.stderr
-    return result.stderr if code == 1 else json.loads(result.stdout)
+    return json.loads(result.stderr.splitlines()[-1])["error"] if code == 1 else json.loads(result.stdout)
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +62,7 @@ async def test_a_plan_counts_what_would_move_and_only_reads(temporal, filled):
 
 
 async def test_a_plan_connects_with_mutual_tls_and_an_api_key(temporal, filled, tmp_path):
-    for command in ["init"], ["client", "migration", "--out", tmp_path]:
+    for command in ["init"], ["issue-client", "migration", "--out", tmp_path]:
         subprocess.run([PROGRAM, "cert", *command, "--dir", tmp_path / "certs"], check=True, capture_output=True)
     (tmp_path / "key").write_text("s3cret\n")
     ca, key = ["--temporal-tls-ca-path", tmp_path / "certs/ca.crt"], ["--temporal-api-key-file", tmp_path / "key"]
@@ -258,7 +258,7 @@ async def test_the_state_that_histories_lack_moves(temporal, cluster, flags):
             await new.start("busy")
             task = await new.poll("busy")
             await new.signal("busy", "buffered")
-        cluster.migrate("cutover", namespace, "--watch=1s", "--max-pause=60s")
+        cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s")
         assert "GetWorkflowExecutionHistoryReverse" in source.calls
 
     for id in "order", "long":
@@ -306,7 +306,7 @@ async def test_a_cutover_waits_until_a_parent_has_seen_its_child_close(temporal,
         await new.RespondWorkflowTaskCompleted(task_token=task.task_token, commands=[finish()], identity="worker")
         assert "has not seen it close" in cluster.migrate("cutover", namespace, "--max-pause=2s", succeeds=False)
         source.frozen.clear()
-        cluster.migrate("cutover", namespace, "--watch=1s", "--max-pause=60s")
+        cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s")
 
     assert (await new.events("parent"))[-1].HasField("child_workflow_execution_completed_event_attributes")
 
@@ -328,7 +328,7 @@ async def test_a_failure_during_the_cutover_pauses_its_schedule(temporal, cluste
 
         # That is the cutover's first reading of the schedule's last result.
         source.rewrite["GetWorkflowExecutionHistory"] = fail_once_paused
-        await asyncio.to_thread(cluster.migrate, "cutover", namespace, "--watch=1s", "--max-pause=60s")
+        await asyncio.to_thread(cluster.migrate, "cutover", namespace, "--watch-for=1s", "--max-pause=60s")
 
     state = (await new.DescribeSchedule(schedule_id="report")).schedule.state
     assert state.paused and state.notes.endswith(FAILURE["message"])
@@ -345,7 +345,7 @@ async def test_a_deletion_that_temporal_has_not_finished_takes_effect(temporal, 
         new = Calls(await cluster.connect(namespace))
         source.ignored.add("DeleteWorkflowExecution")
         await new.DeleteWorkflowExecution(workflow_execution={"workflow_id": "order"})
-        cluster.migrate("cutover", namespace, "--watch=1s", "--max-pause=60s")
+        cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s")
 
     assert (await new.client.count_workflows()).count == 0
 
@@ -371,7 +371,7 @@ async def test_the_settings_of_many_task_queues_move(temporal, cluster, namespac
     await old.listed(1, "ExecutionStatus = 'Completed'")
 
     cluster.migrate("start", namespace, "--temporal-address", temporal.address, "--wait", "--rate=5000")
-    cluster.migrate("cutover", namespace, "--watch=1s", "--max-pause=60s")
+    cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s")
 
     new = Calls(await cluster.connect(namespace))
     queue = await new.DescribeTaskQueue(task_queue={"name": queues[-1]}, task_queue_type=2, report_config=True)

@@ -112,7 +112,7 @@ class MixedLoad:
         for command in [
             ["backup", "schedule", "--to", f"file://{cluster.directory}/backups", "--continuous"],
             ["task-queue", "limit", "set", "--task-queue", QUEUE, "--max", "100"],
-            ["workflow-limit", "set", "--type", "Export", "--max", "10"],
+            ["workflow", "limit", "set", "--type", "Export", "--max", "10"],
         ]:
             eventually(lambda command=command: cluster.cli(*command), command)
         target = {"worker": {"namespace": "default", "taskQueue": QUEUE}}

@@ -36,7 +36,7 @@ def credentials(secured, tmp_path_factory):
     with OidcProvider(tmp_path_factory.mktemp("oidc"), certs) as provider:
         with (certs / "auth.toml").open("a") as file:
             file.write(AUTH_CONFIG.format(issuer=provider.issuer))
-        secured.cli("cert", "client", "worker", "--dir", certs)
+        secured.cli("cert", "issue-client", "worker", "--dir", certs)
         yield {
             "api-key": {"TEMPORAL_API_KEY": secured.create_key("worker", "write", "default")},
             "jwt": {"TEMPORAL_API_KEY": provider.token()},

@@ -87,7 +87,7 @@ impl Certs {
         TlsClient { ca: self.dir.join("ca.crt"), identity: None }
     }
 
-    /// Returns the client with this common name: `admin`, or one that was issued with `cert client`.
+    /// Returns the client with this common name: `admin`, or one that was issued with `cert issue-client`.
     pub fn client(&self, name: &str) -> TlsClient {
         let file = |extension| self.dir.join(format!("clients/{name}.{extension}"));
         TlsClient { identity: Some((file("crt"), file("key"))), ..self.anonymous() }

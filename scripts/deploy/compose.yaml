@@ -44,7 +44,7 @@ services:
     command:
       - |
         cd /etc/bristlecone
-        test -s admin-key || bristlecone cert init --dir . --host n1,n2,n3 --days 3600 --force >/dev/null
+        test -s admin-key || bristlecone cert init --dir . --host n1,n2,n3 --ttl 3600d --force >/dev/null
         rm -rf ca.key client-ca.key clients
     volumes: ["secrets:/etc/bristlecone"]
   n1:

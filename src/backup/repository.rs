@@ -54,7 +54,7 @@ impl Repository {
     pub async fn clusters(root: &Store) -> Result<Vec<String>, Error> {
         let (dirs, mut clusters) = (root.list_dirs("").await?, Vec::new());
         if [names::BASES, names::POINTS].iter().all(|name| dirs.iter().any(|dir| dir == name)) {
-            let remedy = "leave the cluster id out of the URI, and pass it as --cluster";
+            let remedy = "leave the cluster id out of the URI, and pass it as --cluster-id";
             return Err(Error::NoMatch(format!("it is the directory of one cluster; {remedy}")));
         }
         for name in dirs {

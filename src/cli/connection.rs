@@ -20,6 +20,17 @@ use serde::Deserialize;
 const ADDRESS_DEFAULT: &str = "127.0.0.1:7233";
 const HEADING: &str = "Connection";
 
+/// The connection flags that exclude each other, in the form of [`bristlecone_node::server::settings::ALTERNATIVES`].
+pub(super) const ALTERNATIVES: &[(&[&str], &[&str])] = &[
+    (&["api_key"], &["api_key_file"]),
+    (&["tls_ca_path"], &["tls_ca_data"]),
+    (&["tls_cert_path"], &["tls_cert_data"]),
+    (&["tls_key_path"], &["tls_key_data"]),
+    (&["tls_disable_host_verification=true"], &["tls_ca_path", "tls_ca_data"]),
+    (&["tls=false"], &["tls_ca_path", "tls_ca_data", "tls_cert_path", "tls_cert_data", "tls_key_path", "tls_key_data"]),
+    (&["tls=false"], &["tls_server_name", "tls_disable_host_verification=true"]),
+];
+
 /// The credentials and TLS settings of a client command.
 #[derive(Clone, Default, clap::Args)]
 pub(super) struct ConnectionFlags {

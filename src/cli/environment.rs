@@ -3,7 +3,7 @@
 //! # Contract
 //! A variable counts as unset if it is empty or holds a Kubernetes service link: a service `bristlecone-metrics` sets
 //! `BRISTLECONE_METRICS_PORT=tcp://10.0.0.1:9090` in every pod of its namespace. Any other invalid value is an error
-//! that names the variable.
+//! that names the variable. A variable is also ignored if a conflicting flag [overrides](super::overrides) it.
 
 use std::ffi::{OsStr, OsString};
 use std::num::NonZero;
@@ -11,6 +11,8 @@ use std::num::NonZero;
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, Parser};
+
+use super::overrides::{innermost, overridden_variables};
 
 /// Minimum length of a value to search for in error messages. Shorter ones, such as `false`, match by coincidence.
 const DISTINCTIVE_BYTES_MIN: usize = 6;
@@ -31,8 +33,11 @@ struct Variable {
 /// # Errors
 /// The parser's error (which may be a request for help), and the variable that caused it, if one did.
 pub(super) fn parse<P: Parser>(argv: &[OsString]) -> Result<(P, Variables), (clap::Error, Option<String>)> {
-    let mut command = retain(P::command(), &|name| value(name).is_some() || std::env::var_os(name).is_none());
-    let matches = command.try_get_matches_from_mut(argv).map_err(|error| (error, culprit::<P>(argv)))?;
+    let overridden = overridden_variables(P::command(), argv, &value);
+    let applies = |name: &OsStr| value(name).is_some() && overridden.iter().all(|other| other != name);
+    // A variable that is not set stays, so that the help shows it.
+    let mut command = retain(P::command(), &|name| applies(name) || std::env::var_os(name).is_none());
+    let matches = command.try_get_matches_from_mut(argv).map_err(|error| (error, culprit::<P>(argv, &applies)))?;
     let parsed = P::from_arg_matches(&matches).map_err(|error| (error, None))?;
     Ok((parsed, Variables::used(&command, &matches)))
 }
@@ -61,9 +66,7 @@ pub(super) fn worker_threads() -> anyhow::Result<usize> {
 
 impl Variables {
     fn used(command: &Command, matches: &ArgMatches) -> Self {
-        if let Some((name, matches)) = matches.subcommand() {
-            return command.find_subcommand(name).map(|command| Self::used(command, matches)).unwrap_or_default();
-        }
+        let (command, matches) = innermost(command, matches);
         let variable = |arg: &Arg| {
             let (name, id) = (arg.get_env()?, arg.get_id().as_str());
             let values = matches.get_raw(id).filter(|_| matches.value_source(id) == Some(ValueSource::EnvVariable))?;
@@ -106,7 +109,7 @@ fn retain(command: Command, keep: &dyn Fn(&OsStr) -> bool) -> Command {
 }
 
 /// Finds the variable that makes parsing fail. clap's errors name at most the flag, so each variable is tried alone.
-fn culprit<P: Parser>(argv: &[OsString]) -> Option<String> {
+fn culprit<P: Parser>(argv: &[OsString], applies: &dyn Fn(&OsStr) -> bool) -> Option<String> {
     let parses_with =
         |only: Option<&OsStr>| retain(P::command(), &|name| Some(name) == only).try_get_matches_from(argv).is_ok();
     if !parses_with(None) {
@@ -114,7 +117,7 @@ fn culprit<P: Parser>(argv: &[OsString]) -> Option<String> {
     }
     let mut names = Vec::new();
     collect_names(&P::command(), &mut names);
-    let name = names.into_iter().find(|name| value(name).is_some() && !parses_with(Some(name)))?;
+    let name = names.into_iter().find(|name| applies(name) && !parses_with(Some(name)))?;
     Some(name.display().to_string())
 }
 

@@ -1,6 +1,9 @@
 //! The examples and exit codes that follow the options in `--help`.
 
 pub(super) const MAIN: &str = "\
+These commands run and operate the server. To start, list and signal workflows, or to manage namespaces and schedules,
+use the `temporal` CLI, which works unmodified. To install it, see https://docs.temporal.io/cli#install
+
 Examples:
   # Run a development server on 127.0.0.1:7233
   bristlecone start-dev
@@ -13,7 +16,8 @@ Exit codes:
   0  Success
   1  The command failed, or its arguments are invalid
   2  The command found problems, or completed only in part
-  3  A running node stopped because of a fatal error";
+  3  A running node stopped because of a fatal error
+  4  The cluster has lost a quorum";
 
 pub(super) const START: &str = "\
 Examples:
@@ -48,18 +52,18 @@ Examples:
 
 pub(super) const MIGRATE: &str = "\
 Examples:
-  # See what would move, and start to copy it
+  # See what would be migrated, and start copying
   bristlecone migrate plan --namespace orders --temporal-address temporal:7233
   bristlecone migrate start --namespace orders --temporal-address temporal:7233 --wait
 
-  # Once all clients and workers use this cluster's address, take the namespace over
+  # Once all clients and workers use this cluster's address, cut over
   bristlecone migrate verify --namespace orders
   bristlecone migrate cutover --namespace orders
 
 Exit codes:
   0  Success
   1  The command failed
-  2  Something cannot move, a copy differs, or the cutover was given up";
+  2  There are blockers, a copy differs, or the cutover was aborted";
 
 pub(super) const BACKUP: &str = "\
 Examples:
@@ -147,7 +151,7 @@ Exit codes:
 pub(super) const CLUSTER_HEALTH: &str = "\
 Examples:
   # Wait until the cluster is healthy
-  until bristlecone cluster health; do sleep 1; done
+  until bristlecone cluster health 2>/dev/null; do sleep 1; done
 
 Exit codes:
   0  The cluster is healthy
@@ -155,10 +159,10 @@ Exit codes:
   2  The cluster is unhealthy, but every group has a quorum
   4  A group has lost its quorum";
 
-pub(super) const CLUSTER_CHECK: &str = "\
+pub(super) const CLUSTER_VERIFY: &str = "\
 Examples:
   # Compare all replicas after a node had a hardware fault
-  bristlecone cluster check
+  bristlecone cluster verify
 
 Exit codes:
   0  All replicas are equal
@@ -181,7 +185,7 @@ Exit codes:
 
 pub(super) const CLUSTER_LEAVE: &str = "\
 Examples:
-  bristlecone cluster leave n3 --timeout 1800
+  bristlecone cluster leave n3 --timeout 30m
 
 Exit codes:
   0  The node has left the cluster
@@ -190,7 +194,7 @@ Exit codes:
 
 pub(super) const CLUSTER_REMOVE: &str = "\
 Examples:
-  # Replace a machine that is lost for good
+  # Replace a machine that is permanently lost
   bristlecone start --data-dir n4 --listen 127.0.0.1:7533 --join 127.0.0.1:7234
   bristlecone cluster remove n3";
 
@@ -205,7 +209,7 @@ Examples:
   bristlecone cluster rebalance --unfreeze
 
 Exit codes:
-  0  The cluster is balanced, or a flag did its work
+  0  The cluster is balanced, or --dry-run, --freeze or --unfreeze succeeded
   1  The command failed
   2  The cluster was not balanced at the timeout, or is frozen with steps left";
 
@@ -217,7 +221,7 @@ Examples:
   # Survive the loss of any two nodes
   bristlecone cluster configure --replication-factor 5
 
-  # Run leaders and brokers near the workers, and wait longer for a silent node
+  # Run leaders and brokers near the workers, and wait longer for an unreachable node
   bristlecone cluster configure --preferred-region west --rebuild-after 30m";
 
 pub(super) const SHARD_LIST: &str = "\
@@ -242,15 +246,15 @@ Examples:
 
 Exit codes:
   0  The replica has moved
-  1  The move was refused or abandoned, or the command failed
+  1  The move was rejected or aborted, or the command failed
   2  The replica was still moving at the timeout";
 
 pub(super) const CLUSTER_RECOVER: &str = "\
 Examples:
-  # See what one surviving disk of three holds
+  # Report what can be recovered from one of three disks
   bristlecone cluster recover --data-dir n1
 
-  # The same for two disks of five, with the backups for the shards that they lack
+  # The same for two of five disks, using the backups for the shards that they lack
   bristlecone cluster recover --data-dir n1 --data-dir n2 --from s3://bucket/backups
 
   # Start a new cluster from one disk
@@ -293,7 +297,7 @@ Examples:
   # Use the replica of a bucket
   bristlecone archive relocate --from s3://east/archive --to s3://west/archive
 
-  # Begin again in a directory that was lost
+  # Start an empty archive after the directory was lost
   bristlecone archive relocate --from file:///srv/archive --to file:///srv/archive --allow-empty";
 
 pub(super) const ARCHIVE_EXPORT: &str = "\
@@ -319,6 +323,17 @@ Exit codes:
   1  The command failed
   2  The index has inconsistencies (verify), or some could not be repaired (rebuild)";
 
+pub(super) const NAMESPACE: &str = "\
+To create, list, update or delete namespaces, use `temporal operator namespace`.
+
+Examples:
+  bristlecone namespace usage
+  bristlecone namespace soft-delete -n shop
+  bristlecone namespace undelete -n shop";
+
+pub(super) const TASK_QUEUE: &str = "\
+To see a queue's pollers or to set its rate limits, use `temporal task-queue`.";
+
 pub(super) const TASK_QUEUE_LIMIT: &str = "\
 Examples:
   # At most 50 running activities, 5 for each fairness key, but 20 for the key acme
@@ -335,17 +350,39 @@ Exit codes:
   1  The command failed
   2  A queue's broker did not respond, or is waiting for a shard (describe and list)";
 
+pub(super) const WORKFLOW: &str = "\
+To start, list, signal or terminate workflows, use `temporal workflow`.";
+
+pub(super) const WORKFLOW_RESTORE: &str = "\
+Examples:
+  # Restore a workflow as it was before it was deleted
+  bristlecone workflow restore --from-backup s3://bucket/backups --at 2026-03-14T09:26:00Z -w order-7
+
+  # Restore a deleted namespace
+  bristlecone workflow restore --from-backup s3://bucket/backups --at 2026-03-14T09:26:00Z -n orders --all
+
+  # Restore a run whose retention has ended
+  bristlecone workflow restore --from-archive s3://bucket/archive -w order-7
+
+  # Restore a workflow and its child from their histories
+  bristlecone workflow restore --from-history order-7.json order-7-payment.json
+
+Exit codes:
+  0  Everything was restored, or already existed
+  1  The command failed. Run it again to continue
+  2  Some runs or schedules cannot be restored";
+
 pub(super) const WORKFLOW_LIMIT: &str = "\
 Examples:
   # At most 10 exports at once, and at most 50 workflows of any type for each fairness key
-  bristlecone workflow-limit set -n shop --type Export --max 10
-  bristlecone workflow-limit set -n shop --all-types --per-key 50
+  bristlecone workflow limit set -n shop --type Export --max 10
+  bristlecone workflow limit set -n shop --all-types --per-key 50
 
-  # See how many run and wait
-  bristlecone workflow-limit list -n shop
-  bristlecone workflow-limit describe -n shop --type Export
+  # See how many workflows are running, and how many are in the start queue
+  bristlecone workflow limit list -n shop
+  bristlecone workflow limit describe -n shop --type Export
 
-  bristlecone workflow-limit unset -n shop --type Export --all
+  bristlecone workflow limit unset -n shop --type Export --all
 
 Exit codes:
   0  Success
@@ -357,7 +394,7 @@ Examples:
   # A week for closed runs, but a day for completed ones and 90 days for failed ones
   bristlecone retention set -n shop --default 7d completed=1d failed=90d
 
-  bristlecone retention show -n shop
+  bristlecone retention describe -n shop
   bristlecone retention unset -n shop completed";
 
 pub(super) const DOCTOR: &str = "\
@@ -396,12 +433,12 @@ Examples:
   bristlecone cert init --dir certs --host n1.example.com,n2.example.com,n3.example.com
 
   # Issue a certificate for a worker
-  bristlecone cert client orders-worker --dir certs
+  bristlecone cert issue-client orders-worker --dir certs
 
   # Renew the server certificate
-  bristlecone cert server --dir certs --force";
+  bristlecone cert issue-server --dir certs --force";
 
-pub(super) const CERT_INSPECT: &str = "\
+pub(super) const CERT_DESCRIBE: &str = "\
 Exit codes:
   0  All certificates are within their validity period
   1  A file could not be read
@@ -423,7 +460,7 @@ Examples:
   bristlecone bench activity --count 10000
 
   # Measure latency at a fixed rate
-  bristlecone bench noop --rate 200 --target 10.0.0.1:7233,10.0.0.2:7233
+  bristlecone bench noop --rate 200 --address 10.0.0.1:7233,10.0.0.2:7233
 
 Exit codes:
   0  All results were correct

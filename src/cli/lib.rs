@@ -1,6 +1,7 @@
 //! The command line interface, with one module per command.
 //!
-//! Doc comments on clap types are the `--help` text, and `docs/reference` is generated from them.
+//! Doc comments on clap types are the `--help` text, and `docs/reference` is generated from them. `grammar.rs` has the
+//! rules for the names of commands and flags.
 //!
 //! # Contract
 //! | Exit code | Meaning |
@@ -24,14 +25,21 @@ mod debug;
 mod doctor;
 mod duration;
 mod environment;
+#[cfg(test)]
+mod grammar;
 mod help;
+mod hints;
 mod kubernetes;
 mod logging;
+#[cfg(test)]
+mod mentions;
 mod migrate;
+mod namespace;
 mod output;
+mod overrides;
+mod quarantine;
 #[cfg(test)]
 mod reference;
-mod restore;
 mod retention;
 mod rows;
 mod serve;
@@ -42,14 +50,15 @@ mod start_dev;
 mod task_queue;
 mod version;
 mod visibility;
-mod workflow_limit;
+mod workflow;
 
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
 use bristlecone_base::stdio;
-use clap::{Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
@@ -90,7 +99,7 @@ enum Command {
     /// Accepts the flags of `temporal server start-dev`. Unknown flags are ignored with a warning.
     #[command(after_help = help::START_DEV)]
     StartDev(start_dev::Args),
-    /// Run `server start-dev`, an alias of `start-dev` that SDK test environments use.
+    /// Provide `server start-dev`, an alias of `start-dev` that SDK test environments use.
     #[command(subcommand)]
     Server(Server),
     /// Inspect and manage a cluster.
@@ -109,11 +118,17 @@ enum Command {
     #[command(subcommand, after_help = help::AUTH)]
     Auth(auth::Command),
     /// List task queues, and manage their concurrency limits.
-    #[command(subcommand)]
+    #[command(subcommand, after_help = help::TASK_QUEUE)]
     TaskQueue(task_queue::Command),
-    /// Limit how many workflows of a type or a fairness key run at the same time.
-    #[command(subcommand, after_help = help::WORKFLOW_LIMIT)]
-    WorkflowLimit(workflow_limit::Command),
+    /// Limit running workflows, and restore deleted ones.
+    #[command(subcommand, after_help = help::WORKFLOW)]
+    Workflow(workflow::Command),
+    /// Show the usage of namespaces, and soft-delete or undelete them.
+    #[command(subcommand, after_help = help::NAMESPACE)]
+    Namespace(namespace::Command),
+    /// List and release quarantined workflows.
+    #[command(subcommand)]
+    Quarantine(quarantine::Command),
     /// Show and change how long a namespace keeps closed runs, by their outcome.
     #[command(subcommand, after_help = help::RETENTION)]
     Retention(retention::Command),
@@ -126,12 +141,9 @@ enum Command {
     /// Back up a cluster, and list, verify, prune and restore backups.
     #[command(subcommand, after_help = help::BACKUP)]
     Backup(backup::Command),
-    /// Move a namespace from Temporal while its applications run, and back.
+    /// Migrate a namespace from Temporal while its applications run, or export it back.
     #[command(subcommand, after_help = help::MIGRATE)]
     Migrate(Box<migrate::Command>),
-    /// Put deleted workflows, schedules or a namespace back into a running cluster. Never overwrites anything.
-    #[command(subcommand, after_help = restore::HELP)]
-    Restore(restore::Command),
     /// Create, renew and inspect TLS certificates.
     #[command(subcommand, after_help = help::CERT)]
     Cert(cert::Command),
@@ -163,16 +175,11 @@ enum Server {
 pub fn run() -> ExitCode {
     let _flush = FlushOnDrop;
     let argv = start_dev::drop_unknown(start_dev::as_test_server(as_plugin(std::env::args_os().collect())));
+    let arguments: Vec<&str> = argv.iter().skip(1).map(|word| word.to_str().unwrap_or_default()).collect();
+    output::select_format(&arguments);
     let (cli, variables) = match environment::parse::<Cli>(&argv) {
         Ok(parsed) => parsed,
-        Err((error, variable)) => {
-            // clap also returns --help and --version as errors. Ignore a closed standard output.
-            drop(error.print());
-            if let Some(variable) = variable {
-                stdio::report(format_args!("the environment variable {variable} is invalid"));
-            }
-            return if error.use_stderr() { ExitCode::from(1) } else { ExitCode::SUCCESS };
-        }
+        Err((error, variable)) => return report_usage(error, variable, &arguments),
     };
     let runs_node = matches!(cli.command, Command::Start(_) | Command::StartDev(_) | Command::Server(_));
     if runs_node {
@@ -180,7 +187,7 @@ pub fn run() -> ExitCode {
         stdio::stderr();
     }
     if runs_node
-        || matches!(cli.command, Command::Backup(_) | Command::Cluster(_) | Command::Archive(_) | Command::Restore(_))
+        || matches!(cli.command, Command::Backup(_) | Command::Cluster(_) | Command::Archive(_) | Command::Workflow(_))
     {
         // These write payloads and keys, also through RocksDB, which takes no file mode.
         umask(umask(Mode::empty()) | Mode::RWXG | Mode::RWXO);
@@ -191,12 +198,37 @@ pub fn run() -> ExitCode {
         Ok(Outcome::NodeFailed) => 3,
         Ok(Outcome::QuorumLost) => 4,
         Err(error) => {
-            stdio::report(variables.annotate(format!("{error:#}")));
+            output::error(variables.annotate(format!("{error:#}")));
             1
         }
     };
     // Other threads may still be using RocksDB, so returning from `main` is not safe.
     stdio::exit(code.into())
+}
+
+/// Prints an error of the parser, or the help or version, which clap also returns as errors. `variable` is the
+/// environment variable that caused the error.
+fn report_usage(error: clap::Error, variable: Option<String>, arguments: &[&str]) -> ExitCode {
+    if !error.use_stderr() {
+        // Ignore a closed standard output.
+        drop(error.print());
+        return ExitCode::SUCCESS;
+    }
+    let error = match hints::unknown_command(&Cli::command(), arguments) {
+        Some(hint) => clap::Error::raw(ErrorKind::InvalidSubcommand, hint + "\n"),
+        None => error,
+    };
+    let cause = variable.map(|variable| format!("the environment variable {variable} is invalid"));
+    if output::is_json() {
+        let text = error.to_string();
+        let paragraphs = text.trim_start_matches("error: ").split("\n\n");
+        let paragraphs = paragraphs.take_while(|it| !it.starts_with("Usage:") && !it.starts_with("For more"));
+        output::error(paragraphs.map(str::trim).chain(cause.as_deref()).collect::<Vec<_>>().join("; "));
+    } else {
+        drop(error.print());
+        cause.into_iter().for_each(output::error);
+    }
+    ExitCode::from(1)
 }
 
 /// Flushes pending log lines when the command returns or panics.
@@ -217,13 +249,14 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Doctor(args) => doctor::run(&args),
         Command::Auth(command) => auth::run(command),
         Command::TaskQueue(command) => task_queue::run(command),
-        Command::WorkflowLimit(command) => workflow_limit::run(command),
+        Command::Workflow(command) => workflow::run(command),
+        Command::Namespace(command) => namespace::run(command),
+        Command::Quarantine(command) => quarantine::run(command),
         Command::Retention(command) => retention::run(command),
         Command::Visibility(command) => visibility::run(command),
         Command::Archive(command) => archive::run(command),
         Command::Backup(command) => backup::run(command),
         Command::Migrate(command) => migrate::run(*command),
-        Command::Restore(command) => restore::run(command),
         Command::Cert(command) => cert::run(command),
         Command::Config(command) => config::run(command),
         Command::Bench(args) => bench::command::run(args),

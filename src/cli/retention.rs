@@ -23,12 +23,12 @@ use crate::{Outcome, duration};
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Show the retention of each outcome.
-    Show(Scope),
-    /// Set retentions, and keep the others. Requires the namespace's admin role.
+    Describe(Scope),
+    /// Set the retention of the named outcomes. Requires the namespace's admin role.
     ///
-    /// They also apply to the runs that are already closed, so a shorter retention deletes runs for good.
+    /// The change also applies to runs that are already closed, so a shorter retention deletes runs permanently.
     Set(SetArgs),
-    /// Return outcomes to the namespace's default retention. Requires the namespace's admin role.
+    /// Reset outcomes to the namespace's default retention. Requires the namespace's admin role.
     Unset(UnsetArgs),
 }
 
@@ -48,7 +48,7 @@ pub(super) struct SetArgs {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct UnsetArgs {
-    /// The outcomes.
+    /// The outcomes to reset.
     #[arg(value_name = "OUTCOME", required = true, value_parser = PossibleValuesParser::new(OUTCOMES.map(|it| it.1)))]
     outcomes: Vec<String>,
     #[command(flatten)]
@@ -58,7 +58,7 @@ pub(super) struct UnsetArgs {
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
         match command {
-            Command::Show(scope) => show(&scope).await,
+            Command::Describe(scope) => describe(&scope).await,
             Command::Set(SetArgs { outcomes, default, scope }) => {
                 update(&scope, outcomes.into_iter().collect(), default).await
             }
@@ -70,7 +70,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     })
 }
 
-async fn show(scope: &Scope) -> anyhow::Result<Outcome> {
+async fn describe(scope: &Scope) -> anyhow::Result<Outcome> {
     let request = DescribeNamespaceRequest { namespace: scope.namespace()?, ..Default::default() };
     let mut service = connect(scope).await?;
     let described = retry(&mut service, async |service| service.describe_namespace(request.clone()).await).await;

@@ -30,7 +30,7 @@ pub(super) struct Rows {
     /// Count only the rows of the namespace with this id. Orphaned rows have no known namespace, and are always
     /// counted.
     #[arg(long, value_name = "ID")]
-    namespace: Option<String>,
+    namespace_id: Option<String>,
     /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
@@ -48,7 +48,7 @@ pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
     };
     let store = RocksStore::open_read_only(&directory, RocksOptions::small())
         .with_context(|| format!("cannot open {}", directory.display()))?;
-    let counts = count(&store, rows.namespace.as_deref())?;
+    let counts = count(&store, rows.namespace_id.as_deref())?;
     match rows.output {
         Output::Table => {
             let mut shown = table(&["TABLE", "ROWS"]);

@@ -123,7 +123,7 @@ pub(super) struct Args {
     /// Serve the metrics port without TLS or authorization.
     #[arg(long)]
     metrics_insecure: bool,
-    /// Allow listening on a non-loopback address without TLS or authorization. It turns neither off.
+    /// Allow listening on a non-loopback address without TLS or authorization. This does not disable either.
     #[arg(long)]
     insecure: bool,
 }
@@ -235,7 +235,8 @@ fn callback_template(mut address: SocketAddr, has_tls: bool) -> String {
     format!("{scheme}://{address}/namespaces/{{{{.NamespaceName}}}}/nexus/callback")
 }
 
-/// Returns the banner's line for a console that is bound to `address`. It says so if that is not the default port.
+/// Returns the banner's line for a console that is bound to `address`. The line explains why if that is not the default
+/// port.
 fn ui_line(console: &ConsoleOptions, address: SocketAddr, has_tls: bool) -> String {
     let note = match console.listen.port() {
         wanted if wanted == address.port() || !console.may_use_free_port => String::new(),

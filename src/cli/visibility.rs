@@ -27,7 +27,7 @@ pub(super) enum Command {
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Limit the command to this namespace [default: all namespaces].
-    #[arg(long, short, env = "TEMPORAL_NAMESPACE", value_name = "NAME")]
+    #[arg(long, short, value_name = "NAME")]
     namespace: Option<String>,
     #[command(flatten)]
     target: Target,

@@ -578,7 +578,7 @@ test_deleting_a_namespace_removes_all_its_rows.timeout_seconds = 300
 
 def count_rows(data_dir, namespace_id):
     """Returns the number of rows per table that a stopped node stores for a namespace."""
-    command = [PROGRAM, "debug", "rows", "--data-dir", data_dir, "--namespace", namespace_id]
+    command = [PROGRAM, "debug", "rows", "--data-dir", data_dir, "--namespace-id", namespace_id]
     out = subprocess.run([*command, "-o", "json"], check=True, capture_output=True, timeout=60).stdout
     return {name: count for name, count in json.loads(out).items() if name not in ("runs", "history", "others")}
 

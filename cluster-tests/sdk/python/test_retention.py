@@ -120,7 +120,7 @@ async def test_archived_runs_are_purged_by_outcome_which_frees_their_quota(name,
             return run("temporal", "operator", "namespace", "update", "-n", "default", "--address", address, *flags)
 
         async def is_full():
-            usage = await run(PROGRAM, "cluster", "usage", "-n", "default", *target)
+            usage = await run(PROGRAM, "namespace", "usage", "-n", "default", *target)
             return json.loads(usage)[0]["stored_bytes"] > 200_000
 
         target = ["-o", "json", "--address", client.service_client.config.target_host]
@@ -168,5 +168,5 @@ async def test_the_setting_is_validated_and_shown(client, name):
     assert (await update({"team": ""}))["namespace_info"]["data"] == {f"{PREFIX}failed": "2160h", "team": ""}
     shown = [line.split() for line in (await retention(client, "set", "-n", name, "completed=36h")).splitlines()]
     assert shown[1:4] == [["completed", "36h"], ["failed", "90d"], ["timed-out", "7d", "(default)"]]
-    shown = json.loads(await retention(client, "show", "-n", name, "-o", "json"))
+    shown = json.loads(await retention(client, "describe", "-n", name, "-o", "json"))
     assert shown["outcomes"]["failed"] == {"seconds": 90 * 86_400, "is_default": False}

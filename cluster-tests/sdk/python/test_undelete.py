@@ -30,8 +30,8 @@ async def delete(client, namespace, seconds):
 
 
 async def undelete(namespace, verb="undelete"):
-    """Runs `cluster undelete` and returns its error output, which is empty on success."""
-    command = [PROGRAM, "cluster", verb, namespace, "--address", NODES[1]]
+    """Runs `namespace undelete` and returns its error output, which is empty on success."""
+    command = [PROGRAM, "namespace", verb, "--namespace", namespace, "--address", NODES[1]]
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=30)
     assert done.returncode == (1 if done.stderr else 0)
     return done.stderr
@@ -128,8 +128,8 @@ async def test_the_admin_of_a_namespace_sees_and_undoes_its_soft_deletion(tmp_pa
             return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=30)
 
         key = (await run(root, "auth", "key", "create", "team", "--role=admin", "--namespace=default")).stdout.strip()
-        (await run(key, "cluster", "soft-delete", "default")).check_returncode()
-        for command in "task-queue", "workflow-limit":
-            assert "SoftDeleted" in (await run(key, command, "list")).stderr
-        (await run(key, "cluster", "undelete", "default")).check_returncode()
+        (await run(key, "namespace", "soft-delete", "--namespace=default")).check_returncode()
+        for command in ["task-queue"], ["workflow", "limit"]:
+            assert "SoftDeleted" in (await run(key, *command, "list")).stderr
+        (await run(key, "namespace", "undelete", "--namespace=default")).check_returncode()
         (await run(key, "task-queue", "list")).check_returncode()

@@ -142,7 +142,7 @@ async def test_pinned_workflows_wait_for_their_version_while_others_upgrade(clie
 
 async def test_bench_runs_versioned_workers():
     options = ["--versioned=pinned", "--no-eager", "--count=10", "--warmup=0", "--pollers=2", "--quiet"]
-    command = [PROGRAM, "bench", "activity", f"--target={','.join(NODES)}", "--output=json", *options]
+    command = [PROGRAM, "bench", "activity", f"--address={','.join(NODES)}", "--output=json", *options]
     bench = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     report, _ = await bench.communicate()
     assert bench.returncode == 0, json.loads(report or "null")

@@ -134,8 +134,8 @@ class Shop:
         self.client = client
 
     async def limit(self, *arguments):
-        """Runs `workflow-limit` and returns its JSON output, or None if it fails or the broker is counting."""
-        command = [PROGRAM, "workflow-limit", *arguments, "-n", self.client.namespace, "--output=json"]
+        """Runs `workflow limit` and returns its JSON output, or None if it fails or the broker is counting."""
+        command = [PROGRAM, "workflow", "limit", *arguments, "-n", self.client.namespace, "--output=json"]
         command.append(f"--address={self.client.service_client.config.target_host}")
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=60)
         return json.loads(done.stdout) if done.returncode == 0 else None

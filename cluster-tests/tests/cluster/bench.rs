@@ -18,7 +18,7 @@ const SCENARIOS: [(&str, u64, &[&str]); 18] = [
     ("fan-out", 2, &[]),
     ("signal-one", 100, &[]),
     ("signal-many", 100, &[]),
-    ("timer", 10, &["--timer-ms", "100"]),
+    ("timer", 10, &["--timer", "100ms"]),
     ("child", 10, &[]),
     ("backlog", 100, &[]),
     // Each priority level must have more tasks waiting than the two pollers can have in flight.
@@ -28,7 +28,7 @@ const SCENARIOS: [(&str, u64, &[&str]); 18] = [
     ("open", 10, &[]),
     ("update", 250, &["--concurrency", "8"]),
     ("search", 20, &[]),
-    ("schedules", 20, &["--lead", "5", "--within", "3"]),
+    ("schedules", 20, &["--lead", "5s", "--within", "3s"]),
 ];
 
 /// In the `ci` tier, this is covered by the Go SDK's benchmark.
@@ -39,7 +39,7 @@ async fn every_scenario_runs_without_errors() {
     for (scenario, count, options) in SCENARIOS {
         let count = count.to_string();
         let output = Command::new(server_binary())
-            .args(["bench", scenario, "--target", &targets, "--quiet", "--output", "json"])
+            .args(["bench", scenario, "--address", &targets, "--quiet", "--output", "json"])
             .args(["--namespace", &cluster.namespace, "--count", &count, "--warmup", "10"])
             .args(options)
             .output()

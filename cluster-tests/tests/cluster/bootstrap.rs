@@ -54,7 +54,7 @@ async fn default_namespace_is_created_once_after_failed_first_start() {
     cluster.start_all();
     cluster.wait_healthy().await;
     assert_eq!(api.namespace_id().await.expect_err("still deleted").code(), Code::NotFound);
-    assert_success(&cluster.cli(1, &["undelete", "default"]));
+    assert_success(&cluster.command(1, "namespace", &["undelete", "-n", "default"]));
     assert_eq!(
         api.describe("kept").await.expect("the namespace is restored").execution.expect("the value is set").run_id,
         run_id
@@ -86,6 +86,6 @@ async fn start_dev_creates_requested_namespaces_without_blocking_undelete() {
     assert_eq!(attributes(&cluster, "kept").await, with_color(IndexedValueType::Keyword));
     assert_eq!(attributes(&cluster, "gone").await, with_color(IndexedValueType::Text));
     assert_eq!(attributes(&cluster, "new").await, with_color(IndexedValueType::Text));
-    assert_success(&cluster.cli(1, &["undelete", "default"]));
+    assert_success(&cluster.command(1, "namespace", &["undelete", "-n", "default"]));
     assert_eq!(api.namespace_id().await.expect("the namespace is restored"), id);
 }

@@ -165,7 +165,7 @@ async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what
     assert_eq!(copy["restored_from"], original["id"]);
     let dir = clone.node(1).dir.join("new").display().to_string();
     assert_error(&backups.offline(&["restore", "--data-dir", &dir]), "a clone for testing");
-    let restore = ["restore", "--data-dir", &dir, "--cluster", copy["id"].as_str().expect("an id")];
+    let restore = ["restore", "--data-dir", &dir, "--cluster-id", copy["id"].as_str().expect("an id")];
     assert_error(&backups.offline(&restore), "the backup of a clone");
     assert_success(&backups.offline(&[&restore[..], &["--clone"]].concat()));
 }

@@ -86,7 +86,7 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
 
     limit(&cluster, survivor, &["unset", "-t", QUEUE, "--per-key"]).await;
     expect_running(&api, &open, [2, 2]).await;
-    describe(&cluster, survivor, |state| state["throttled_by"] == "queue-limit").await;
+    describe(&cluster, survivor, |state| state["throttled_by"] == "total-limit").await;
     assert_eq!(limit(&cluster, survivor, &["list"]).await[0]["limit"]["max"], 4);
     assert_eq!(limit(&cluster, survivor, &["unset", "-t", QUEUE, "--all"]).await["limit"], Value::Null);
     expect_running(&api, &open, [3, 2]).await;

@@ -45,7 +45,7 @@ async fn three_nodes_join_and_the_first_three_leave_at_once() {
     let grown = assert_leader_changes(&cluster, &before, 2).await;
     wait_for_disk_space(&cluster).await;
 
-    let commands = ["n1", "n2", "n3"].map(|name| cluster.spawn_cli(4, &["leave", name, "--timeout", "180"]));
+    let commands = ["n1", "n2", "n3"].map(|name| cluster.spawn_cli(4, &["leave", name, "--timeout", "180s"]));
     wait_until_spread(&cluster, 3, 3).await;
     for (number, mut command) in (1..).zip(commands) {
         assert!(command.wait().expect("the command runs").success());

@@ -146,7 +146,7 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
 #[tier(ci)]
 async fn a_staged_reset_outlasts_its_call_is_shared_by_requests_and_takes_over_a_permit() {
     let (cluster, api) = cluster("slow-reset", 1, &["--set=bristlecone.resetChunkEvents=1"]).await;
-    assert_success(&cluster.command(1, "workflow-limit", &["set", "-n", NAMESPACE, "--all-types", "--max", "1"]));
+    assert_success(&cluster.command(1, "workflow", &["limit", "set", "-n", NAMESPACE, "--all-types", "--max", "1"]));
     let base = start(&api, NAMESPACE, "w", "q").await.expect("started");
     let task = poll_workflow(&api, NAMESPACE, "q").await;
     let task = continue_task(&api, task.task_token, vec![marker(1); 1_500]).await.expect("completed");

@@ -13,6 +13,7 @@ mod batch;
 mod bench;
 mod bootstrap;
 mod callbacks;
+mod command_line;
 mod compatibility;
 mod concurrency;
 mod configuration;
@@ -102,8 +103,13 @@ async fn wait_output(run: impl Fn() -> Output, what: &str, expected: &str) -> Ou
 /// Retries a `bristlecone cluster` command until it has taken effect. An attempt that fails during an election may
 /// still take effect, after which the next one fails with `repeated`.
 async fn wait_cli_done(cluster: &Cluster, number: usize, arguments: &[&str], repeated: &str) {
-    until_costly(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
-        let output = cluster.cli(number, arguments);
+    wait_done(|| cluster.cli(number, arguments), repeated).await;
+}
+
+/// Like [`wait_cli_done`], for any command.
+async fn wait_done(run: impl Fn() -> Output, repeated: &str) {
+    until_costly(&format!("success or {repeated:?}"), RECOVERY_TIMEOUT, || async {
+        let output = run();
         if output.status.success() || stderr(&output).contains(repeated) { Ok(()) } else { Err(output) }
     })
     .await;

@@ -284,7 +284,7 @@ async fn start_load(cluster: &Cluster) -> (Worker, Load) {
 /// Starts a rotation without waiting for it. A repeated attempt may find that an earlier one has taken effect.
 async fn start_rotation(cluster: &Cluster, flags: &[&str]) {
     until("a rotation to start", RECOVERY_TIMEOUT, || async {
-        let output = cluster.cli(1, &[&["ca", "rotate", "--timeout=0"], flags].concat());
+        let output = cluster.cli(1, &[&["ca", "rotate", "--timeout=0s"], flags].concat());
         let has_started = output.status.code() != Some(1) || stderr(&output).contains("rotation is in progress");
         if has_started { Ok(()) } else { Err(output) }
     })

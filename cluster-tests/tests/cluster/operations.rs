@@ -105,7 +105,7 @@ async fn leaders_are_transferred_and_drained() {
     cluster.node(3).kill();
     super::wait_cli_error(&cluster, 1, &["leave", "n2"], "1 of the 3 running nodes").await;
     until("the progress of a leave", RECOVERY_TIMEOUT, || async {
-        let output = cluster.cli(1, &["leave", "n2", "--force", "--timeout", "3"]);
+        let output = cluster.cli(1, &["leave", "n2", "--force", "--timeout", "3s"]);
         if output.status.code() == Some(2) { Ok(()) } else { Err(output) }
     })
     .await;

@@ -87,7 +87,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     expect_quarantined(&cluster, &["delayed"]).await;
     let health = assert_success(&cluster.cli(1, &["health"]));
     assert!(health.starts_with("healthy\n") && health.contains("quarantined workflows: 1"), "{health}");
-    assert_success(&cluster.cli(1, &["release", "delayed"]));
+    assert_success(&cluster.command(1, "quarantine", &["release", "-w", "delayed"]));
     wait_for_quarantine(&api, "delayed").await;
     delete(&api, "delayed", "").await;
     expect_quarantined(&cluster, &[]).await;
@@ -156,13 +156,13 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
 
     let task = poll_activity(&api, NAMESPACE, "shared").await;
     assert_eq!(task.workflow_execution.unwrap_or_default().workflow_id, bystander);
-    assert_success(&cluster.cli(1, &["release", "hoarder"]));
+    assert_success(&cluster.command(1, "quarantine", &["release", "-w", "hoarder"]));
     let task = poll_activity(&api, NAMESPACE, "shared").await;
     assert_eq!(task.workflow_execution.unwrap_or_default().workflow_id, "hoarder", "a release restores its tasks");
 
     for (number, (workflow_id, run_id)) in WORKFLOWS.iter().zip(&runs).enumerate() {
         wait_for_quarantine(&api, workflow_id).await;
-        assert_error(&cluster.cli(1, &["release", workflow_id]), "only deleted");
+        assert_error(&cluster.command(1, "quarantine", &["release", "-w", workflow_id]), "only deleted");
         delete(&api, workflow_id, if number % 2 == 0 { run_id } else { "" }).await;
         start(&api, NAMESPACE, workflow_id, "queue").await.expect("the id is free again");
     }
@@ -350,10 +350,10 @@ async fn wait_for_quarantine(api: &Api, workflow_id: &str) {
     .await;
 }
 
-/// Waits until `cluster quarantined` lists exactly the `expected` ids.
+/// Waits until `quarantine list` lists exactly the `expected` ids.
 async fn expect_quarantined(cluster: &Cluster, expected: &[&str]) {
     until("the list of quarantined workflows", TIMEOUT, || async {
-        let listed = json(&cluster.cli(1, &["quarantined", "-o", "json"]), 0);
+        let listed = json(&cluster.command(1, "quarantine", &["list", "-o", "json"]), 0);
         let workflows = listed["workflows"].as_array().into_iter().flatten();
         let ids: BTreeSet<&str> = workflows.filter_map(|workflow| workflow["workflow_id"].as_str()).collect();
         ensure!(ids == expected.iter().copied().collect() && listed["count"] == expected.len(), "{listed}");

@@ -1,4 +1,4 @@
-//! `bristlecone cluster release` lets a quarantined workflow continue.
+//! `bristlecone quarantine release` lets a quarantined workflow continue.
 
 use std::path::Path;
 
@@ -26,8 +26,8 @@ async fn releases_quarantined_workflow() {
     let rejection = api.signal("w", "s", &1, "first").await.expect_err("the workflow is quarantined");
     assert_eq!(rejection.code(), Code::FailedPrecondition);
     assert!(rejection.message().contains("a step failed"), "{rejection}");
-    assert_error(&cluster.cli(1, &["release", "another"]), "no such workflow");
-    assert_success(&cluster.cli(1, &["release", "w"]));
+    assert_error(&cluster.command(1, "quarantine", &["release", "-w", "another"]), "no such workflow");
+    assert_success(&cluster.command(1, "quarantine", &["release", "-w", "w"]));
     api.signal("w", "s", &1, "second").await.expect("the workflow is released");
 }
 

@@ -70,7 +70,7 @@ async fn damage_is_found_and_repaired_under_load() {
     wait_repaired(&mut cluster, 2, 1).await;
     assert!(cluster.node(2).log().contains("differ from those of the other replicas"));
 
-    wait_cli_success(&cluster, 1, &["check"]).await;
+    wait_cli_success(&cluster, 1, &["verify"]).await;
     stop.store(true, Ordering::Relaxed);
     let api = Api::new(&cluster.addresses());
     for id in load.await.expect("the load does not fail") {
@@ -96,7 +96,7 @@ async fn repair_is_reported_and_survives_a_kill() {
     let (histories, id) = (write(&cluster).await, cluster.id_of(3).await);
     until("a check that writes no log entry", RECOVERY_TIMEOUT, || async {
         let before = last_indexes(&cluster).await?;
-        ensure!(cluster.cli(1, &["check"]).status.success() && last_indexes(&cluster).await? == before);
+        ensure!(cluster.cli(1, &["verify"]).status.success() && last_indexes(&cluster).await? == before);
         Ok(())
     })
     .await;
@@ -132,7 +132,7 @@ async fn repair_is_reported_and_survives_a_kill() {
     }
     wait_repaired(&mut cluster, 3, 1).await;
     assert!(!cluster.node(3).data_dir().join("state/replacement").exists());
-    wait_cli_success(&cluster, 1, &["check"]).await;
+    wait_cli_success(&cluster, 1, &["verify"]).await;
     wait_cli_success(&cluster, 1, &["health"]).await;
     wait_health_mentions(&cluster, "(n3) in the last 24 hours: 1").await;
     until("the metric", RECOVERY_TIMEOUT, || async {
@@ -271,9 +271,9 @@ async fn wait_health_mentions(cluster: &Cluster, text: &str) {
     .await;
 }
 
-/// Runs `cluster check` with `flags` on node 1, and returns its exit code and the result for each group.
+/// Runs `cluster verify` with `flags` on node 1, and returns its exit code and the result for each group.
 fn check(cluster: &Cluster, flags: &[&str]) -> anyhow::Result<(i32, Vec<Value>)> {
-    let output = cluster.cli(1, &[&["check", "--output", "json"], flags].concat());
+    let output = cluster.cli(1, &[&["verify", "--output", "json"], flags].concat());
     ensure!(!output.stdout.is_empty(), "{output:?}");
     Ok((output.status.code().unwrap_or(-1), serde_json::from_slice(&output.stdout)?))
 }

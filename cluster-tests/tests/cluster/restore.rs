@@ -96,9 +96,9 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     assert_error(&source.restore(1, &from), "is not empty: it holds a node of cluster");
     assert_error(&cluster.restore(1, &["--from", &uri]), "--key-file");
     assert_error(&cluster.restore(1, &["--from", &uri, "--key-file", &other_key]), "key");
-    assert_error(&cluster.restore(1, &with(&["--to", "2001-01-01T00:00:00Z"])), "the oldest is from");
-    assert_error(&cluster.restore(1, &with(&["--to", "2201-01-01T00:00:00Z"])), "the backups end at");
-    assert_error(&cluster.restore(1, &with(&["--to", "2201-01-01 00:00"])), "zone offset");
+    assert_error(&cluster.restore(1, &with(&["--at", "2001-01-01T00:00:00Z"])), "the oldest is from");
+    assert_error(&cluster.restore(1, &with(&["--at", "2201-01-01T00:00:00Z"])), "the backups end at");
+    assert_error(&cluster.restore(1, &with(&["--at", "2201-01-01 00:00"])), "zone offset");
     assert_error(&cluster.restore(1, &with(&["--member", "0/3"])), "from 1 to N");
     fs::create_dir(data_dir.join("lost+found")).expect("writable");
     fs::write(data_dir.join("notes.txt"), "mine").expect("writable");

@@ -141,7 +141,7 @@ async fn lose_the_preferred_region(cluster: &mut Cluster, dry_run: &str, west: [
 async fn lose_the_quorum_and_restart(cluster: &mut Cluster, dry_run: &str) {
     cluster.node(3).kill();
     wait_for(cluster, dry_run, "waiting: quorum lost").await;
-    for command in ["shard split 2 --timeout=3", "shard move 2 --from n2 --to n5"] {
+    for command in ["shard split 2 --timeout=3s", "shard move 2 --from n2 --to n5"] {
         wait_error(|| run(cluster, command), "quorum lost").await;
     }
     for number in WEST.into_iter().chain([3]) {
@@ -179,7 +179,7 @@ fn run(cluster: &Cluster, command: &str) -> Output {
     let mut words: Vec<&str> = command.split(' ').collect();
     // It would otherwise wait for an hour.
     if command == "cluster rebalance" {
-        words.push("--timeout=240");
+        words.push("--timeout=240s");
     }
     cluster.command(2, words[0], &words[1..])
 }

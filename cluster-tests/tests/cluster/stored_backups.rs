@@ -113,8 +113,8 @@ fn a_copy_works_and_needs_its_cluster_named(backups: &Backups, home: &Path, clus
         &Backups { dir: copy.dir.join(cluster_id), ..copy.clone() }.run(&["list"]),
         "leave the cluster id out",
     );
-    assert_success(&copy.run(&["verify", "--cluster", cluster_id]));
-    assert_eq!(copy.run(&["verify", "--cluster", "renamed"]).status.code(), Some(2));
+    assert_success(&copy.run(&["verify", "--cluster-id", cluster_id]));
+    assert_eq!(copy.run(&["verify", "--cluster-id", "renamed"]).status.code(), Some(2));
 }
 
 /// Corrupts and then deletes the chunks of the newest base, and puts them back.

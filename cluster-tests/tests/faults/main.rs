@@ -227,7 +227,7 @@ impl Harness {
     async fn open_workflows(&self, count: usize) {
         let mut bench = Command::new(server_binary());
         bench.args(["bench", "open", "--quiet", "--warmup", "0", "--concurrency", "256", "--pollers", "200"]);
-        bench.args(["--count", &count.to_string(), "--target", &self.cluster.addresses().join(",")]);
+        bench.args(["--count", &count.to_string(), "--address", &self.cluster.addresses().join(",")]);
         let filled = tokio::task::spawn_blocking(move || bench.stdout(Stdio::null()).status());
         assert!(
             filled.await.expect("wait for completion").expect("run the command").success(),

@@ -82,7 +82,7 @@ async fn kill_during_move(harness: &mut Harness, of_metadata: bool) {
 
 async fn leave(harness: &mut Harness, number: usize, id: u64) {
     let begun = Instant::now();
-    let left = harness.cluster.cli(1, &["leave", &id.to_string(), "--force", "--timeout", "60"]);
+    let left = harness.cluster.cli(1, &["leave", &id.to_string(), "--force", "--timeout", "60s"]);
     assert!(left.status.success(), "{left:?}");
     harness.times.add("time for a node to leave", begun.elapsed());
     harness.cluster.forget(number);

@@ -69,7 +69,7 @@ impl Soak {
         let (server, timeout) = (staying.pop().expect("nodes stay"), self.timeout());
         let mut commands = Vec::new();
         for &number in &leaving {
-            let (id, seconds) = (self.cluster.id_of(number).await.to_string(), timeout.as_secs().to_string());
+            let (id, seconds) = (self.cluster.id_of(number).await.to_string(), format!("{}s", timeout.as_secs()));
             commands.push(self.cluster.spawn_cli(server, &["leave", &id, "--timeout", &seconds]));
         }
         // A fault before this would rightly get the commands refused.

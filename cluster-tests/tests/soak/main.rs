@@ -161,7 +161,7 @@ impl Soak {
         let mut restored = restore(&[]);
         if let Some((time, transfers)) = earlier {
             // A clone leaves the archive alone.
-            let mut clone = restore(&["--clone", "--to", &time]);
+            let mut clone = restore(&["--clone", "--at", &time]);
             println!("restored the point of {time}");
             continue_on(&mut clone, transfers, self.megabytes).await;
         }

@@ -10,7 +10,10 @@ const REPLACEMENTS: [(&[&str], &str); 15] = [
     (&["GetWorkflowExecutionRawHistory", "GetWorkflowExecutionRawHistoryV2"], "use `temporal workflow show`"),
     (&["DeleteWorkflowExecution"], "use `temporal workflow delete`, which also deletes a damaged workflow"),
     (&["RebuildMutableState", "ReapplyEvents"], "use `temporal workflow reset`"),
-    (&["ImportWorkflowExecution"], "use `bristlecone restore`, or `bristlecone migrate start` for a live namespace"),
+    (
+        &["ImportWorkflowExecution"],
+        "use `bristlecone workflow restore`, or `bristlecone migrate start` for a live namespace",
+    ),
     (
         &["RefreshWorkflowTasks", "StartAdminBatchOperation", "AddTasks", "RemoveTask", "ListHistoryTasks"],
         "tasks are written together with their workflow, so they need no repair; to rebuild the visibility index, use \
@@ -31,7 +34,7 @@ const REPLACEMENTS: [(&[&str], &str); 15] = [
     ),
     (
         &["GetDLQTasks", "PurgeDLQTasks", "MergeDLQTasks", "DescribeDLQJob", "CancelDLQJob", "ListQueues"],
-        "use `bristlecone cluster quarantined` and `bristlecone cluster release`",
+        "use `bristlecone quarantine list` and `bristlecone quarantine release`",
     ),
     (&["MigrateSchedule"], "there is only one kind of schedule; use `temporal schedule`"),
 ];

@@ -37,7 +37,7 @@ pub(crate) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let namespace = args.source.open()?.namespace(&args.namespace).await?;
     let (mut run_ids, mut histories, mut records) = (BTreeSet::new(), 0, 0);
-    // The records go first, so that none is left without its history.
+    // Delete the visibility records first, so that an interruption leaves no record without its history.
     let archives: Vec<_> = namespace.records.iter().chain([&namespace.histories]).collect();
     for archive in &archives {
         let deletion = archive.plan_deletion(&args.workflow_id, args.run_id.as_deref()).await?;

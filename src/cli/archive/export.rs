@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use bristlecone_archive as archive;
 use bristlecone_archive::{Archive, Run};
-use bristlecone_base::{proto_json, stdio};
+use bristlecone_base::proto_json;
 use bristlecone_proto::temporal::api::history::v1::History;
 use futures::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::source::{RUNS_MAX, Source};
 use crate::Outcome;
-use crate::output::print_line;
+use crate::output::{self, print_line};
 
 /// Each export holds one history in memory.
 const CONCURRENT_EXPORTS: usize = 8;
@@ -79,7 +79,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     }
     exporter.bar.finish_and_clear();
     if exporter.failed > 0 {
-        stdio::report(format_args!("exported {} histories, but not {} others", exporter.exported, exporter.failed));
+        output::error(format_args!(
+            "exported {} histories, and failed to export {}",
+            exporter.exported, exporter.failed
+        ));
         return Ok(Outcome::Unhealthy);
     }
     Ok(Outcome::Done)
@@ -104,7 +107,7 @@ impl Exporter<'_> {
                 Err(error) => {
                     let Run { workflow_id, run_id, .. } = &run;
                     self.bar
-                        .suspend(|| stdio::report(format_args!("workflow {workflow_id:?}, run {run_id}: {error:#}")));
+                        .suspend(|| output::error(format_args!("workflow {workflow_id:?}, run {run_id}: {error:#}")));
                     self.failed += 1;
                 }
             }
@@ -142,7 +145,7 @@ fn file_name(run: &Run) -> String {
     format!("{workflow}_{}.json", run.run_id)
 }
 
-/// Writes a file that appears whole or not at all. Only its owner can read it, because histories hold payloads.
+/// Writes a file atomically. Only its owner can read it, because histories hold payloads.
 fn write_whole(path: &Path, json: &str) -> std::io::Result<()> {
     let partial = path.with_extension(format!("{}.partial", std::process::id()));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;

@@ -16,16 +16,16 @@ pub(super) enum Command {
     /// Show the archival settings and the backlog of each namespace.
     #[command(after_help = help::ARCHIVE_STATUS)]
     Status(status::Args),
-    /// Check every object of an archive. Needs no running cluster.
+    /// Verify every object of an archive. Needs no running cluster.
     ///
-    /// Checks checksums, that each history is complete and belongs to its run, and that each visibility record has its
-    /// history.
+    /// Verifies the checksums, that each history is complete and belongs to its run, and that each visibility record
+    /// has its history.
     #[command(after_help = help::ARCHIVE_VERIFY)]
     Verify(verify::Args),
     /// Write archived histories as JSON for the SDKs' replayers. Needs no running cluster.
     #[command(after_help = help::ARCHIVE_EXPORT)]
     Export(export::Args),
-    /// Erase a workflow's histories and visibility records from an archive, for good. Needs no running cluster.
+    /// Erase a workflow's histories and visibility records from an archive permanently. Needs no running cluster.
     #[command(after_help = help::ARCHIVE_DELETE)]
     Delete(delete::Args),
     /// Change the archival URI of namespaces, after their archive was copied elsewhere or lost. Copies nothing.

@@ -22,7 +22,7 @@ pub(crate) struct Args {
     /// The new URI, which the nodes' --archival-uri or --archival-allow must include.
     #[arg(long, value_name = "URI")]
     to: String,
-    /// Continue although the new URI has no copy of the archive.
+    /// Continue even if the new URI has no copy of the archive.
     #[arg(long)]
     allow_empty: bool,
     #[command(flatten)]

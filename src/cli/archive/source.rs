@@ -23,15 +23,15 @@ const SEARCH_TIME: Duration = Duration::from_secs(5);
 pub(crate) struct Source {
     /// The namespace's archival URI, such as s3://bucket/archive or file:///srv/archive.
     #[arg(long, value_name = "URI")]
-    from: String,
+    pub from: String,
     /// The namespace's visibility archival URI, if it differs from that of its histories.
     #[arg(long, value_name = "URI")]
-    visibility_from: Option<String>,
+    pub visibility_from: Option<String>,
     /// The file with the keys that the archive is encrypted with.
     #[arg(long, env = "BRISTLECONE_ARCHIVAL_KEY_FILE", value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     #[command(flatten)]
-    retry: Retry,
+    pub retry: Retry,
 }
 
 /// The stores that [`Source`] names.
@@ -45,7 +45,7 @@ pub(crate) struct Location {
 
 /// The archives of one namespace.
 pub(crate) struct Namespace {
-    /// Empty if the archive does not say.
+    /// Empty if the archive does not record the name.
     pub name: String,
     pub histories: Archive,
     /// `None` if the records are with the histories.
@@ -114,7 +114,7 @@ impl Namespace {
         self.histories.namespace_id()
     }
 
-    /// Passes the runs that match a visibility query to `take`, a page at a time, the latest close first.
+    /// Passes the runs that match a visibility query to `take`, a page at a time, most recently closed first.
     pub async fn search(
         &self,
         query: &str,

@@ -2,14 +2,13 @@
 
 use anyhow::Context;
 use bristlecone_api::auth::api_key;
-use bristlecone_base::stdio;
 use bristlecone_machine::time::{Units, duration, parse_duration};
 use bristlecone_proto::admin::CreateApiKeyRequest;
 
 use super::keys::{time, to_json};
 use crate::cluster::Output;
 use crate::cluster::client::{Target, call_with_retries};
-use crate::output::{print_json, print_line};
+use crate::output::{self, print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -45,15 +44,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let response = call_with_retries(&args.target, async |admin| admin.create_api_key(request.clone()).await).await?;
     let key = response.key.context("the response has no key")?;
     if key.created_by.is_empty() {
-        stdio::report(
-            "authorization is off on this node; keys are checked only with --admin-key-file or --auth-config",
-        );
+        output::warn("authorization is off on this node; keys are checked only with --admin-key-file or --auth-config");
     }
     match args.target.output {
         Output::Json => print_json(&to_json(&key, Some(&text))),
         Output::Table => {
             let (id, expires) = (&key.id, time(key.expires).unwrap_or_default());
-            stdio::report(format_args!("created key {id}, which expires at {expires}; it cannot be shown again"));
+            output::note(format_args!("created key {id}, which expires at {expires}; it cannot be shown again"));
             print_line(text);
         }
     }

@@ -1,4 +1,4 @@
-//! `bristlecone auth endpoint allow` and `list`: the namespaces that may call each Nexus endpoint.
+//! `bristlecone auth endpoint set` and `list`: the namespaces that may call each Nexus endpoint.
 
 use bristlecone_proto::admin::{ListEndpointCallersRequest, SetEndpointCallersRequest};
 use serde_json::{Value, json};
@@ -9,13 +9,13 @@ use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("callers").required(true))]
-pub(crate) struct AllowArgs {
+pub(crate) struct SetArgs {
     /// The name of the endpoint.
     endpoint: String,
     /// A namespace that may call the endpoint. May be repeated. This replaces the earlier list.
     #[arg(long, value_name = "NAMESPACE", group = "callers")]
     caller: Vec<String>,
-    /// Let every namespace call the endpoint, as it may after its creation.
+    /// Let every namespace call the endpoint, which is the default for a new endpoint.
     #[arg(long, group = "callers")]
     any: bool,
     /// Let no namespace call the endpoint.
@@ -25,7 +25,7 @@ pub(crate) struct AllowArgs {
     target: Target,
 }
 
-pub(super) async fn allow(AllowArgs { endpoint, caller, any, none: _, target }: AllowArgs) -> anyhow::Result<()> {
+pub(super) async fn set(SetArgs { endpoint, caller, any, none: _, target }: SetArgs) -> anyhow::Result<()> {
     let request = SetEndpointCallersRequest { endpoint, any, namespaces: caller };
     call_with_retries(&target, async |admin| admin.set_endpoint_callers(request.clone()).await).await?;
     print(&[request], target.output);

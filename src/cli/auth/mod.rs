@@ -19,7 +19,7 @@ pub(super) enum Command {
     /// Limit the namespaces that may call a Nexus endpoint. Requires the cluster's admin role.
     #[command(subcommand)]
     Endpoint(EndpointCommand),
-    /// Replace the key that signs task tokens and page tokens, and end all sessions of the console.
+    /// Rotate the key that signs task tokens and page tokens, and end all sessions of the console.
     ///
     /// Running activities are not affected. Every node must be up.
     RotateTokenKey(token_key::Args),
@@ -43,7 +43,7 @@ pub(super) enum KeyCommand {
 #[derive(Debug, Subcommand)]
 pub(super) enum EndpointCommand {
     /// Set the namespaces that may start operations on an endpoint.
-    Allow(endpoints::AllowArgs),
+    Set(endpoints::SetArgs),
     /// List the endpoints and their callers.
     List(Target),
 }
@@ -54,7 +54,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Key(KeyCommand::Create(args)) => create_key::run(args).await,
             Command::Key(KeyCommand::List(target)) => keys::list(target).await,
             Command::Key(KeyCommand::Revoke(args)) => keys::revoke(args).await,
-            Command::Endpoint(EndpointCommand::Allow(args)) => endpoints::allow(args).await,
+            Command::Endpoint(EndpointCommand::Set(args)) => endpoints::set(args).await,
             Command::Endpoint(EndpointCommand::List(target)) => endpoints::list(target).await,
             Command::RotateTokenKey(args) => token_key::run(args).await,
             Command::Whoami(target) => whoami::run(target).await,

@@ -12,8 +12,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How long the tokens of all earlier keys stay valid at most. An activity or a Nexus operation that has started
-    /// cannot report after that.
+    /// How long tokens that were signed with earlier keys stay valid. After that, an activity or Nexus operation that
+    /// holds such a token cannot report its result.
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = crate::duration::parse)]
     keep: Duration,
     #[command(flatten)]

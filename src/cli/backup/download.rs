@@ -13,6 +13,7 @@ use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::StateStore;
 
 use super::open_store;
+use crate::output;
 
 const OTHER_POINT: &str = "`bristlecone backup verify --all` finds the newest intact point; pass that as --point";
 
@@ -21,7 +22,7 @@ pub(crate) struct Download {
     pub plan: RestorePlan,
     repository: Repository,
     store: Arc<dyn StateStore>,
-    /// Is dropped after the store.
+    /// Declared after the store, so that it is dropped after it.
     dir: TemporaryDir,
 }
 
@@ -39,7 +40,7 @@ impl Download {
         Ok(Self { plan, repository, store: open_store(&dir.0.join("state"))?, dir })
     }
 
-    /// Adds a group's rows to the store, and returns that.
+    /// Loads a group's rows into the store, and returns the store.
     pub async fn load(&self, group: &GroupPlan, progress: Progress) -> anyhow::Result<Arc<dyn StateStore>> {
         let Self { repository, store, dir, .. } = self;
         let loader = Loader { repository, store, tasks: &Tasks::threaded(), staging: &dir.0, progress };
@@ -52,7 +53,7 @@ impl Download {
 impl Drop for TemporaryDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            bristlecone_base::stdio::report(format_args!("warning: cannot delete {}: {error}", self.0.display()));
+            output::warn(format_args!("cannot delete {}: {error}", self.0.display()));
         }
     }
 }

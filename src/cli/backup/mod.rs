@@ -33,7 +33,7 @@ pub(super) enum Command {
     ///
     /// This also checks that the objects of each backup exist, unless it is encrypted and no key is given.
     List(list::Args),
-    /// Read and replay a backup, and name each object that is corrupt or missing. Needs no running cluster.
+    /// Read and replay a backup, and report each object that is corrupt or missing. Needs no running cluster.
     Verify(verify::Args),
     /// Restore a backup into an empty data directory, from which a new cluster is started. Needs no running cluster.
     ///
@@ -43,7 +43,7 @@ pub(super) enum Command {
     Restore(restore::Args),
     /// Delete the backups that are older than a duration. Needs no running cluster.
     ///
-    /// Every time within the duration stays restorable. The oldest remaining point is read back before older ones are
+    /// Every time within the duration stays restorable. The oldest remaining point is verified before older ones are
     /// deleted.
     Prune(prune::Args),
     /// Create a file with a new key for encrypting backups.

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
-use bristlecone_base::stdio;
 use bristlecone_node::restore::{self, Occupant, Options, Share, Summary, Target, describe_data};
 use bristlecone_storage::runtime::{Tasks, UnixNanos};
 use bristlecone_storage::state::{RocksOptions, RocksStore, StateStore};
@@ -17,7 +16,7 @@ use serde_json::json;
 use super::source::{Source, byte_progress, describe_origin, point_or_newest};
 use crate::Outcome;
 use crate::cluster::Output;
-use crate::output::{print_json, print_line};
+use crate::output::{self, print_json, print_line};
 
 /// Continuous backup leaves at most this much time between points.
 const POINT_INTERVAL: Duration = Duration::from_secs(10);
@@ -33,7 +32,7 @@ Examples:
   bristlecone cluster resume
 
   # Restore the second of five first members to a point in time
-  bristlecone backup restore --from s3://bucket/backups --data-dir n2 --to 2026-03-14T09:26:00Z --member 2/5";
+  bristlecone backup restore --from s3://bucket/backups --data-dir n2 --at 2026-03-14T09:26:00Z --member 2/5";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -44,15 +43,15 @@ pub(crate) struct Args {
     data_dir: PathBuf,
     /// Restore the newest point at or before this time, such as 2026-03-14T09:26:00Z [default: the newest point].
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    to: Option<UnixNanos>,
+    at: Option<UnixNanos>,
     /// Restore the point with this id, from `backup list`.
-    #[arg(long, value_name = "ID", conflicts_with = "to")]
+    #[arg(long, value_name = "ID", conflicts_with = "at")]
     point: Option<String>,
-    /// Restore only the shards of the I-th of N first members, counted from 1 [default: all shards].
+    /// Restore only the shards of member I of the N first members, counted from 1 [default: all shards].
     #[arg(long, value_name = "I/N", value_parser = parse_member)]
     member: Option<(usize, usize)>,
     /// With --member: the --replication-factor that the nodes will be started with [default: 3].
-    #[arg(long, value_name = "R", requires = "member", value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(long, value_name = "N", requires = "member", value_parser = clap::value_parser!(u8).range(1..))]
     replication_factor: Option<u8>,
     /// Make a copy for testing, which rejects the original's task tokens, never uses an archive, and makes no outbound
     /// calls until `cluster resume --allow-outbound`.
@@ -94,7 +93,7 @@ async fn restore_point(
     let _lock = target.vfs.lock(&args.data_dir)?;
     let options = args.options();
     if target.interrupted(&plan, options)?.is_some() {
-        stdio::report(format_args!(
+        output::note(format_args!(
             "continuing the interrupted restore in {0}; to start over, delete {0}",
             args.data_dir.display()
         ));
@@ -125,7 +124,7 @@ impl Args {
             Some(Occupant::Node(cluster_id)) => return Ok(Some(format!("a node of cluster {cluster_id}"))),
             Some(Occupant::Restore(restore)) => restore,
         };
-        let is_same_point = match (&self.point, self.to) {
+        let is_same_point = match (&self.point, self.at) {
             (Some(id), _) => *id == restore.point_id,
             (None, Some(_)) => self.find_point(&self.source.open().await?).await?.id == restore.point_id,
             // It was the newest point when it was restored.
@@ -135,14 +134,14 @@ impl Args {
     }
 
     async fn find_point(&self, repository: &Repository) -> anyhow::Result<PointRef> {
-        let point = match self.to.filter(|_| self.point.is_none()) {
+        let point = match self.at.filter(|_| self.point.is_none()) {
             Some(time) => repository.find_point(&PointSelector::Time(time)).await?,
             None => point_or_newest(repository, self.point.as_deref()).await?,
         };
         if let Some(gap) = self.gap(&point).filter(|gap| *gap > POINT_INTERVAL) {
             ensure!(
                 point_or_newest(repository, None).await? != point,
-                "the backups end at {}, which is {} before --to: the cluster was idle, or its later writes were not \
+                "the backups end at {}, which is {} before --at: the cluster was idle, or its later writes were not \
                  backed up. To restore that point, pass --point {} instead",
                 format_time(point.time),
                 format_gap(gap),
@@ -152,12 +151,12 @@ impl Args {
         Ok(point)
     }
 
-    /// Returns how long before `--to` the point was taken.
+    /// Returns how long before `--at` the point was taken.
     fn gap(&self, point: &PointRef) -> Option<Duration> {
-        u64::try_from(self.to?.saturating_sub(point.time)).ok().map(Duration::from_nanos)
+        u64::try_from(self.at?.saturating_sub(point.time)).ok().map(Duration::from_nanos)
     }
 
-    /// Returns the gap between the point and `--to`, if it is unusually long and may have had writes.
+    /// Returns the gap between the point and `--at`, if it is unusually long and may have had writes.
     async fn uncovered_time(&self, repository: &Repository, point: &PointRef) -> anyhow::Result<Option<Duration>> {
         let Some(gap) = self.gap(point).filter(|gap| *gap > POINT_INTERVAL) else { return Ok(None) };
         Ok((!repository.was_idle_after(point).await?).then_some(gap))
@@ -179,7 +178,7 @@ impl Args {
 
     fn report(&self, plan: &RestorePlan, summary: Summary, warnings: &[String]) -> String {
         let (point, dir) = (&plan.name, self.data_dir.display());
-        let gap = self.gap(point).map(|gap| format!(" ({} before --to)", format_gap(gap))).unwrap_or_default();
+        let gap = self.gap(point).map(|gap| format!(" ({} before --at)", format_gap(gap))).unwrap_or_default();
         let mut lines = vec![
             format!("restored point {} of cluster {} into {dir}", point.id, plan.point.cluster_id),
             format!("cluster: {}", describe_origin(plan.point.cluster.as_ref())),
@@ -204,7 +203,7 @@ impl Args {
         };
         let fence = match self.clone {
             true => "Make sure that the clone's workers cannot affect real systems",
-            false => "Make sure that the old cluster is stopped for good, restart all workers",
+            false => "Make sure that the old cluster is permanently stopped, restart all workers",
         };
         lines.push(format!("\nNext:\n  1. {start}\n  2. {fence}, and end the hold:\n     bristlecone cluster resume"));
         lines.join("\n")
@@ -215,7 +214,7 @@ fn warnings(plan: &RestorePlan, summary: Summary, uncovered: Option<Duration>) -
     let mut warnings = Vec::new();
     if let Some(gap) = uncovered {
         warnings.push(format!(
-            "there is no point in the {} before --to, so any writes in that time are lost",
+            "there is no point in the {} before --at, so any writes in that time are lost",
             format_gap(gap)
         ));
     }

@@ -13,14 +13,14 @@ use super::status::{self, PointView, StatusView};
 use crate::Outcome;
 use crate::cluster::Output;
 use crate::cluster::client::{Target, rpc_error, with_deadline};
-use crate::output::{print_json, print_line};
+use crate::output::{self, print_json, print_line};
 
 /// Timeout for a request that checks the destination from every member.
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The command gives up once the cluster has been unreachable, or the backup has been failing, for this long.
-const PATIENCE: Duration = Duration::from_secs(300);
-const CONTINUES: &str = "the cluster keeps trying, and `bristlecone backup status` shows how far it is";
+/// The command stops waiting once the cluster has been unreachable, or the backup has been failing, for this long.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(300);
+const CONTINUES: &str = "the cluster keeps trying, and `bristlecone backup status` shows the progress";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -62,11 +62,12 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 /// Writes the notes from the check of a destination to standard error.
 pub(super) fn print_notes(notes: &[String]) {
     for note in notes {
-        bristlecone_base::stdio::report(format_args!("warning: {note}"));
+        output::warn(note);
     }
 }
 
-/// Waits until `run` is finished, and returns its restore point. Each poll connects anew, so any node may fail.
+/// Waits until `run` is finished, and returns its restore point. Each poll reconnects, so the wait survives the failure
+/// of any node.
 async fn follow(target: &Target, run: u64, bar: &ProgressBar) -> anyhow::Result<PointView> {
     let (mut last_healthy, mut stored_bytes) = (Instant::now(), 0);
     loop {
@@ -84,7 +85,7 @@ async fn follow(target: &Target, run: u64, bar: &ProgressBar) -> anyhow::Result<
             Err(error) => Some(format!("{error:#}")),
         };
         match problem {
-            Some(problem) if last_healthy.elapsed() > PATIENCE => bail!("{problem}; {CONTINUES}"),
+            Some(problem) if last_healthy.elapsed() > FAILURE_TIMEOUT => bail!("{problem}; {CONTINUES}"),
             Some(problem) => bar.set_message(format!("retrying: {problem}")),
             None => last_healthy = Instant::now(),
         }

@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// Store all rows again once the last full backup is this old [default: 7d, or --keep if that is shorter].
     #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     full_every: Option<u64>,
-    /// The interval at which the cluster reads its backups back [default: 24h].
+    /// The interval at which the cluster verifies its backups [default: 24h].
     #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     verify_every: Option<u64>,
     /// Accept a schedule that ends continuous backup, or that deletes most restore points.

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use anyhow::bail;
 use bristlecone_backup::{Error, PointRef, PointSelector, Progress, Repository, format_time};
-use bristlecone_base::stdio;
 use bristlecone_node::SystemEntropy;
 use bristlecone_objects as objects;
 use bristlecone_objects::{BlobUri, Keys, OutageRetry, Store, Stores};
 use bristlecone_proto::backup::ClusterDescription;
 use bristlecone_storage::runtime::{Clock, SystemClock, Tasks};
 use indicatif::{ProgressBar, ProgressStyle};
+
+use crate::output;
 
 /// Where the backups are, and how to decrypt them.
 #[derive(Debug, clap::Args)]
@@ -22,16 +23,16 @@ pub(crate) struct Source {
     pub(crate) from: BlobUri,
     /// The id of the cluster that was backed up. Needed only if the URI has backups of several clusters.
     #[arg(long, value_name = "ID")]
-    cluster: Option<String>,
+    pub(crate) cluster_id: Option<String>,
     /// The file with the keys that the backups are encrypted with.
     #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    pub(crate) key_file: Option<PathBuf>,
     #[command(flatten)]
-    retry: Retry,
+    pub(crate) retry: Retry,
 }
 
 /// How long to wait for an object store.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Retry {
     /// While the object store is unavailable, retry each request for this long.
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = crate::duration::parse)]
@@ -39,10 +40,10 @@ pub(crate) struct Retry {
 }
 
 impl Retry {
-    /// Opens a store whose requests wait for the end of an outage, and say so on standard error.
+    /// Opens a store whose requests retry during an outage, and report each retry on standard error.
     pub(crate) fn open(&self, uri: &BlobUri) -> Result<Store, objects::Error> {
         let retry = OutageRetry::new(self.retry_for, |error, left| {
-            stdio::report(format_args!("the object store is unavailable; retrying for {} s: {error}", left.as_secs()));
+            output::note(format_args!("the object store is unavailable; retrying for {} s: {error}", left.as_secs()));
         });
         Ok(Stores::system().open(uri)?.with_outage_retry(retry))
     }
@@ -56,12 +57,12 @@ impl Source {
             [] => bail!("there are no backups in {}; pass the URI that was given to `backup run --to`", self.from),
             several => {
                 let choices = describe_choices(several).await?;
-                bail!("{} has backups of several clusters; choose one with --cluster:{choices}", self.from)
+                bail!("{} has backups of several clusters; choose one with --cluster-id:{choices}", self.from)
             }
         }
     }
 
-    /// Opens the backups of the cluster that `--cluster` names, or of all clusters.
+    /// Opens the backups of the cluster that `--cluster-id` names, or of all clusters.
     pub(crate) async fn open_all(&self) -> anyhow::Result<Vec<Repository>> {
         let keys = self.key_file.as_deref().map(Keys::load).transpose()?;
         let root = self.retry.open(&self.from)?;
@@ -71,7 +72,7 @@ impl Source {
 
     async fn cluster_ids(&self, root: &Store) -> anyhow::Result<Vec<String>> {
         let ids = Repository::clusters(root).await?;
-        match &self.cluster {
+        match &self.cluster_id {
             None => Ok(ids),
             Some(id) if ids.contains(id) => Ok(vec![id.clone()]),
             Some(id) => bail!("{} has no backups of cluster {id}; `bristlecone backup list` shows the ids", self.from),
@@ -90,12 +91,12 @@ pub(crate) fn byte_progress(total: Option<u64>) -> anyhow::Result<(ProgressBar, 
     Ok((bar, Arc::new(move |bytes| advanced.inc(bytes))))
 }
 
-/// Returns what `point` says about its cluster. That is nothing if it is unreadable.
+/// Returns the description of the cluster in `point`, or `None` if the point is unreadable or has none.
 pub(super) async fn description(repository: &Repository, point: Option<&PointRef>) -> Option<ClusterDescription> {
     repository.read_point(point?).await.ok()?.cluster
 }
 
-/// Says what a cluster is called and where it came from.
+/// Formats a cluster's name and origin.
 pub(super) fn describe_origin(cluster: Option<&ClusterDescription>) -> String {
     let Some(ClusterDescription { name, source_cluster_id: source, source_point_id: point, is_clone }) = cluster else {
         return "name and origin unknown".to_string();

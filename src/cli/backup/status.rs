@@ -36,7 +36,7 @@ pub(super) struct StatusView {
     /// A requested run is not finished yet.
     run_pending: bool,
     pub upload: Option<UploadView>,
-    /// The most log that any node keeps for the next restore point.
+    /// The largest amount of log that a node retains for the next restore point.
     pub unshipped_bytes: u64,
     last_gap: Option<GapView>,
     last_pruned: Option<String>,
@@ -201,7 +201,8 @@ impl SettingsView {
         let encryption = self.key_id.as_ref().map_or("not encrypted".to_string(), |id| format!("key {id}"));
         let schedule = self.every_seconds.map_or("none; backups run on request".to_string(), |every| {
             let continuous = if self.continuous { "continuous, and " } else { "" };
-            let kept = self.keep_seconds.map_or("until pruned by hand".to_string(), |it| format!("for {}", period(it)));
+            let kept =
+                self.keep_seconds.map_or("until pruned manually".to_string(), |it| format!("for {}", period(it)));
             let [full, verify] = [self.full_every_seconds, self.verify_every_seconds].map(|it| period(it.unwrap_or(0)));
             format!("{continuous}every {}; full every {full}; verified every {verify}; kept {kept}", period(every))
         });

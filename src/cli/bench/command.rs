@@ -17,9 +17,9 @@ pub(crate) struct Args {
     scenario: Scenario,
     /// API addresses of the server's nodes, separated by commas [default: 127.0.0.1:7233].
     #[arg(long, env = "TEMPORAL_ADDRESS", value_delimiter = ',', value_name = "HOST:PORT,...")]
-    target: Vec<String>,
+    address: Vec<String>,
     /// Namespace to run the workload in [default: default].
-    #[arg(long, short, env = "TEMPORAL_NAMESPACE")]
+    #[arg(long, short, env = "TEMPORAL_NAMESPACE", value_name = "NAME")]
     namespace: Option<String>,
     /// Number of workflows, signals, updates, queries or schedules to measure.
     #[arg(long, short, default_value_t = 2_000)]
@@ -45,18 +45,18 @@ pub(crate) struct Args {
     /// Run the workers as a new current version of the deployment `bristlecone-bench`, with this versioning behavior.
     #[arg(long, value_enum, value_name = "BEHAVIOR")]
     versioned: Option<bench::Versioning>,
-    /// Timer duration in the `timer` and `open` scenarios, in milliseconds [default: 1000, or one day for `open`].
-    #[arg(long, value_name = "MS")]
-    timer_ms: Option<u64>,
+    /// Timer duration in the `timer` and `open` scenarios [default: 1s, or 1d for `open`].
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse)]
+    timer: Option<Duration>,
     /// Number of priority levels in the `priorities` scenario. Must not exceed the server's matching.priorityLevels.
     #[arg(long, default_value_t = 5)]
     priorities: u64,
-    /// Delay until the first schedule is due in the `schedules` scenario [default: 10, plus 1 per 1000 schedules].
-    #[arg(long, value_name = "SECONDS")]
-    lead: Option<u64>,
+    /// Delay until the first schedule is due in the `schedules` scenario [default: 10s, plus 1s per 1000 schedules].
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse)]
+    lead: Option<Duration>,
     /// Period over which the schedules become due.
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(..=86_400))]
-    within: u64,
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = crate::duration::up_to_a_day)]
+    within: Duration,
     /// Size of each input and result. The bytes are random, so they do not compress.
     #[arg(long, value_name = "BYTES", default_value_t = 64)]
     payload: usize,
@@ -67,7 +67,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR")]
     server_dir: Vec<PathBuf>,
     /// Hide the progress bar.
-    #[arg(long, short)]
+    #[arg(long)]
     quiet: bool,
     /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
@@ -78,9 +78,9 @@ pub(crate) struct Args {
 
 impl Args {
     fn into_config(self) -> anyhow::Result<Config> {
-        let connection = self.connection.resolve(&self.target)?;
-        let timer = match (self.timer_ms, self.scenario) {
-            (Some(ms), _) => Duration::from_millis(ms),
+        let connection = self.connection.resolve(&self.address)?;
+        let timer = match (self.timer, self.scenario) {
+            (Some(timer), _) => timer,
             (None, Scenario::Open) => Duration::from_secs(86_400),
             (None, _) => Duration::from_secs(1),
         };
@@ -99,8 +99,8 @@ impl Args {
             versioning: self.versioned,
             timer,
             priorities: self.priorities,
-            lead: Duration::from_secs(self.lead.unwrap_or(10 + self.count / 1_000)),
-            within: Duration::from_secs(self.within),
+            lead: self.lead.unwrap_or(Duration::from_secs(10 + self.count / 1_000)),
+            within: self.within,
             payload: self.payload,
             server_pids: self.server_pid,
             server_dirs: self.server_dir,

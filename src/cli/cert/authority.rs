@@ -19,7 +19,7 @@ use time::OffsetDateTime;
 
 use super::write::NewFile;
 
-const CA_DAYS: u16 = 3_650;
+const CA_TTL_SECONDS: u64 = 3_650 * 86_400;
 /// Certificates are backdated, so that they are already valid on a machine whose clock is behind.
 const BACKDATE_SECONDS: i64 = 3_600;
 /// Included in every server certificate, so that commands work on the node's own machine.
@@ -41,7 +41,7 @@ pub(super) struct Issued {
 impl Authority {
     /// Creates a CA. A random suffix keeps its name distinct from that of the CA that it may replace.
     pub fn create(name: &str) -> anyhow::Result<(Self, Issued)> {
-        let mut params = params(&format!("{name} {:08x}", rand::random::<u32>()), after_days(CA_DAYS))?;
+        let mut params = params(&format!("{name} {:08x}", rand::random::<u32>()), expiry(CA_TTL_SECONDS))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate()?;
@@ -73,7 +73,7 @@ impl Authority {
     }
 
     /// Issues a certificate for `hosts` and the loopback addresses.
-    pub fn server(&self, hosts: &[String], days: u16) -> anyhow::Result<Issued> {
+    pub fn server(&self, hosts: &[String], ttl_seconds: u64) -> anyhow::Result<Issued> {
         let mut names = Vec::new();
         for host in hosts.iter().map(String::as_str).chain(LOOPBACK_HOSTS) {
             let name = host_name(host)?;
@@ -81,12 +81,12 @@ impl Authority {
                 names.push(name);
             }
         }
-        self.issue("Bristlecone server", names, ExtendedKeyUsagePurpose::ServerAuth, days)
+        self.issue("Bristlecone server", names, ExtendedKeyUsagePurpose::ServerAuth, ttl_seconds)
     }
 
     /// Issues a certificate whose common name is `name`.
-    pub fn client(&self, name: &str, days: u16) -> anyhow::Result<Issued> {
-        self.issue(name, Vec::new(), ExtendedKeyUsagePurpose::ClientAuth, days)
+    pub fn client(&self, name: &str, ttl_seconds: u64) -> anyhow::Result<Issued> {
+        self.issue(name, Vec::new(), ExtendedKeyUsagePurpose::ClientAuth, ttl_seconds)
     }
 
     fn issue(
@@ -94,9 +94,9 @@ impl Authority {
         common_name: &str,
         names: Vec<SanType>,
         usage: ExtendedKeyUsagePurpose,
-        days: u16,
+        ttl_seconds: u64,
     ) -> anyhow::Result<Issued> {
-        let mut params = params(common_name, after_days(days).min(self.not_after))?;
+        let mut params = params(common_name, expiry(ttl_seconds).min(self.not_after))?;
         params.subject_alt_names = names;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -130,13 +130,16 @@ fn params(common_name: &str, not_after: i64) -> anyhow::Result<CertificateParams
     Ok(params)
 }
 
-fn after_days(days: u16) -> i64 {
-    unix_now() + i64::from(days) * 86_400
+fn expiry(ttl_seconds: u64) -> i64 {
+    unix_now().saturating_add_unsigned(ttl_seconds)
 }
 
 fn host_name(host: &str) -> anyhow::Result<SanType> {
     if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
-        ensure!(!address.is_unspecified(), "--host {host} is a wildcard address; name what clients connect to");
+        ensure!(
+            !address.is_unspecified(),
+            "--host {host} is a wildcard address; use an address that clients connect to"
+        );
         return Ok(SanType::IpAddress(address));
     }
     let name = host.trim_end_matches('.').to_ascii_lowercase();

@@ -9,7 +9,7 @@ use bristlecone_base::tls::{CertificateInfo, format_time};
 
 use super::authority::Authority;
 use super::write::{NewFile, write_all};
-use super::{CLIENT_CA, CLIENTS, DAYS_DEFAULT, SERVER_CA};
+use super::{CLIENT_CA, CLIENTS, SERVER_CA, TTL_DEFAULT};
 use crate::Outcome;
 use crate::output::{print_line, quoted};
 
@@ -32,8 +32,8 @@ pub(crate) struct Args {
     #[arg(long, value_delimiter = ',', value_name = "HOST,...")]
     host: Vec<String>,
     /// Lifetime of the server and admin certificates. The CAs last ten years.
-    #[arg(long, default_value_t = DAYS_DEFAULT, value_parser = clap::value_parser!(u16).range(1..))]
-    days: u16,
+    #[arg(long, default_value = TTL_DEFAULT, value_name = "DURATION", value_parser = crate::duration::seconds)]
+    ttl: u64,
     /// Replace existing files. Everything that was issued before stops working.
     #[arg(long)]
     force: bool,
@@ -43,17 +43,18 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     let dir = &args.dir;
     ensure!(
         args.force || !dir.join(SERVER_CA).with_extension("crt").exists(),
-        "{} already has a CA, so nothing was written; to renew the server certificate or change its names, use `cert \
-         server`, or pass --force to replace the CAs, admin key, join token and auth.toml, which locks out all clients",
+        "{} already has a CA, so nothing was written; to renew the server certificate or change its names, use \
+         `cert issue-server`, or pass --force to replace the CAs, admin key, join token and auth.toml, which locks out \
+         all clients",
         dir.display()
     );
     let (server_ca, server_ca_pair) = Authority::create("Bristlecone CA")?;
     let (client_ca, client_ca_pair) = Authority::create("Bristlecone client CA")?;
-    let server = server_ca.server(&args.host, args.days)?;
+    let server = server_ca.server(&args.host, args.ttl)?;
     let mut files = Vec::from(server_ca_pair.files(dir, SERVER_CA));
     files.extend(server.files(dir, "server"));
     files.extend(client_ca_pair.files(dir, CLIENT_CA));
-    files.extend(client_ca.client("admin", args.days)?.files(&dir.join(CLIENTS), "admin"));
+    files.extend(client_ca.client("admin", args.ttl)?.files(&dir.join(CLIENTS), "admin"));
     files.push(NewFile::secret(dir.join("join-token"), &random_secret()));
     files.push(NewFile::secret(dir.join("admin-key"), &random_secret()));
     files.push(NewFile::public(dir.join("auth.toml"), AUTH_CONFIG));
@@ -79,7 +80,7 @@ fn instructions(args: &Args, server: &CertificateInfo) -> String {
         ("Start a node on this machine", "--bootstrap-expect 1 --join 127.0.0.1:7234")
     } else {
         (
-            "Start three nodes. Put their names in --join, and let each advertise its own",
+            "Start three nodes. Put their names in --join, and let each advertise its own name",
             "--bootstrap-expect 3 --join NODE1:7234,NODE2:7234,NODE3:7234",
         )
     };

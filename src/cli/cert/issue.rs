@@ -1,4 +1,4 @@
-//! `bristlecone cert server` and `cert client`: issue or renew one certificate, always with a new key.
+//! `bristlecone cert issue-server` and `cert issue-client`: issue or renew one certificate, always with a new key.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use bristlecone_base::tls::{CertificateInfo, format_time};
 
 use super::authority::{Authority, Issued};
 use super::write::write_all;
-use super::{CLIENT_CA, CLIENTS, DAYS_DEFAULT, SERVER_CA};
+use super::{CLIENT_CA, CLIENTS, SERVER_CA, TTL_DEFAULT};
 use crate::Outcome;
 use crate::output::print_line;
 
@@ -45,30 +45,30 @@ struct Common {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Lifetime of the certificate. It never outlasts its CA.
-    #[arg(long, default_value_t = DAYS_DEFAULT, value_parser = clap::value_parser!(u16).range(1..))]
-    days: u16,
+    #[arg(long, default_value = TTL_DEFAULT, value_name = "DURATION", value_parser = crate::duration::seconds)]
+    ttl: u64,
     /// Replace the existing certificate and key.
     #[arg(long)]
     force: bool,
 }
 
 pub(super) fn server(args: &ServerArgs) -> anyhow::Result<Outcome> {
-    let Common { dir, days, force } = &args.common;
+    let Common { dir, ttl, force } = &args.common;
     let authority = Authority::load(dir, SERVER_CA)?;
     let out = args.out.as_ref().unwrap_or(dir);
     let hosts = match args.host.as_slice() {
         [] => current_hosts(&out.join("server.crt")).context("there is no certificate to renew; pass --host")?,
         hosts => hosts.to_vec(),
     };
-    let issued = authority.server(&hosts, *days)?;
+    let issued = authority.server(&hosts, *ttl)?;
     save(&issued, out, "server", *force)?;
     print_line(format_args!("Hosts: {}", issued.info.hosts().join(", ")));
     Ok(Outcome::Done)
 }
 
 pub(super) fn client(args: &ClientArgs) -> anyhow::Result<Outcome> {
-    let (Common { dir, days, force }, name) = (&args.common, &args.name);
-    let issued = Authority::load(dir, CLIENT_CA)?.client(name, *days)?;
+    let (Common { dir, ttl, force }, name) = (&args.common, &args.name);
+    let issued = Authority::load(dir, CLIENT_CA)?.client(name, *ttl)?;
     save(&issued, &args.out.clone().unwrap_or_else(|| dir.join(CLIENTS)), name, *force)?;
     print_line(format_args!(
         "\nA new name needs permissions in every node's auth.toml, for example:\n\

@@ -1,8 +1,8 @@
 //! `bristlecone cert`: creates and inspects the certificates and secrets of a small installation.
 
 mod authority;
+mod describe;
 mod init;
-mod inspect;
 mod issue;
 mod write;
 
@@ -17,26 +17,26 @@ const CLIENT_CA: &str = "client-ca";
 /// The subdirectory for client certificates.
 const CLIENTS: &str = "clients";
 /// Default lifetime of server and client certificates.
-const DAYS_DEFAULT: u16 = 365;
+const TTL_DEFAULT: &str = "365d";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Create the certificates, keys and secrets for a new installation.
     Init(init::Args),
     /// Issue or renew a server certificate. Running nodes pick it up without a restart.
-    Server(issue::ServerArgs),
+    IssueServer(issue::ServerArgs),
     /// Issue or renew a client certificate.
-    Client(issue::ClientArgs),
+    IssueClient(issue::ClientArgs),
     /// Show the subject, names and expiry of certificates.
-    #[command(after_help = help::CERT_INSPECT)]
-    Inspect(inspect::Args),
+    #[command(after_help = help::CERT_DESCRIBE)]
+    Describe(describe::Args),
 }
 
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     match command {
         Command::Init(args) => init::run(&args),
-        Command::Server(args) => issue::server(&args),
-        Command::Client(args) => issue::client(&args),
-        Command::Inspect(args) => inspect::run(&args),
+        Command::IssueServer(args) => issue::server(&args),
+        Command::IssueClient(args) => issue::client(&args),
+        Command::Describe(args) => describe::run(&args),
     }
 }

@@ -27,7 +27,7 @@ pub(crate) enum Command {
     Status(Target),
     /// Replace the built-in CA without downtime, and revoke all join tokens.
     ///
-    /// This locks out removed nodes for good. It completes only when every member has taken part, so start or remove
+    /// This locks out removed nodes permanently. It completes only when every member has taken part, so start or remove
     /// members that are down. No node can join in the meantime.
     Rotate(RotateArgs),
 }
@@ -38,8 +38,8 @@ pub(crate) struct RotateArgs {
     #[arg(long)]
     keep_tokens: bool,
     /// How long to wait for the rotation to complete. It continues after that.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    timeout: u32,
+    #[arg(long, default_value = "1m", value_name = "DURATION", value_parser = crate::duration::up_to_a_day)]
+    timeout: Duration,
     #[command(flatten)]
     target: Target,
 }
@@ -67,7 +67,7 @@ pub(super) async fn run(command: Command) -> anyhow::Result<Outcome> {
 }
 
 async fn rotate(RotateArgs { keep_tokens, timeout, target }: RotateArgs) -> anyhow::Result<Outcome> {
-    let until = Instant::now() + Duration::from_secs(timeout.into());
+    let until = Instant::now() + timeout;
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
     admin.rotate_ca(RotateCaRequest { keep_tokens }).await.map_err(rpc_error)?;
     let mut status = describe(&mut admin).await?;

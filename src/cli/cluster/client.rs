@@ -16,14 +16,14 @@ use tonic::{Code, Response, Status};
 use super::super::Outcome;
 use super::Output;
 use crate::connection::{Connection, ConnectionFlags};
-use crate::output::{print_json, print_line};
+use crate::output::{self, print_json, print_line};
 
 /// Timeout for quick requests. Commands that can take long set their own.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: RetryPolicy = RetryPolicy::constant("command", Duration::from_millis(1_250));
 /// Number of attempts of a call. Together they outlast an election.
 const ATTEMPTS: u32 = 4;
-/// A call that waits is not repeated with less time than this.
+/// [`wait_with_retries`] does not retry if less time than this remains.
 const WAIT_MIN: Duration = Duration::from_millis(750);
 /// Room for the largest number of API keys, each with the largest number of namespaces.
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
@@ -132,7 +132,7 @@ pub(crate) async fn wait_with_retries<T>(
             Err(status) if is_unavailable(&status) && retries.has_next() => {
                 let reason = status.message().trim_end_matches("; retry");
                 if reason != reported {
-                    bristlecone_base::stdio::report(format_args!("{reason}; will retry"));
+                    output::note(format_args!("{reason}; will retry"));
                     reason.clone_into(&mut reported);
                 }
                 retries.pause().await;
@@ -152,7 +152,7 @@ pub(crate) async fn status(admin: &mut Admin) -> anyhow::Result<ClusterStatusRes
     Ok(admin.cluster_status(ClusterStatusRequest::default()).await.map_err(rpc_error)?.into_inner())
 }
 
-/// Like [`status`], for a command that waits, and so must outlast a broken connection.
+/// Like [`status`], but retries, so that a long wait survives a broken connection.
 pub(crate) async fn status_with_retries(admin: &mut Admin) -> anyhow::Result<ClusterStatusResponse> {
     retry(admin, async |admin| admin.cluster_status(ClusterStatusRequest::default()).await).await.map_err(rpc_error)
 }

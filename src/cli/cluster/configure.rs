@@ -18,13 +18,15 @@ pub(crate) struct Args {
     /// Number of replicas per shard: 1, 3 or 5. Replicas are then added or dropped while the cluster serves.
     #[arg(long, value_name = "N")]
     replication_factor: Option<u32>,
-    /// Run leaders and brokers on the nodes with this `region` label, if possible. An empty name ends the preference.
+    /// Run leaders and brokers on the nodes with this `region` label, if possible. An empty name removes the
+    /// preference.
     #[arg(long, value_name = "REGION")]
     preferred_region: Option<String>,
-    /// How long a node may be silent before its replicas are rebuilt on other nodes, such as 30m: 5 seconds to a year.
+    /// How long a node may be unreachable before its replicas are rebuilt on other nodes, such as 30m: 5 seconds to a
+    /// year.
     #[arg(long, value_parser = crate::duration::seconds, value_name = "DURATION")]
     rebuild_after: Option<u64>,
-    /// Lower the replication factor to 1, although that deletes all redundancy.
+    /// Allow a replication factor of 1, which removes all redundancy.
     #[arg(long, requires = "replication_factor")]
     force: bool,
     #[command(flatten)]

@@ -14,8 +14,8 @@ pub(crate) struct Args {
     /// Node id or name.
     node: String,
     /// How long to wait for leadership to move.
-    #[arg(long, default_value_t = 30, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    timeout: u64,
+    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = crate::duration::timeout)]
+    timeout: Duration,
     #[command(flatten)]
     target: Target,
 }
@@ -29,11 +29,10 @@ pub(crate) struct UndrainArgs {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let timeout = Duration::from_secs(args.timeout);
-    let mut admin = args.target.connect(timeout).await?;
+    let mut admin = args.target.connect(args.timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
     let drain = async |time| admin.drain_node(with_deadline(DrainNodeRequest { node_id }, time)).await;
-    let left = wait_with_retries(timeout, drain).await?.leaderships_left;
+    let left = wait_with_retries(args.timeout, drain).await?.leaderships_left;
     Ok(print_change(args.target.output, node_id, "is drained and leads no groups", left, "leaderships"))
 }
 

@@ -1,4 +1,4 @@
-//! `bristlecone cluster hold`: stops a running cluster's workflows.
+//! `bristlecone cluster hold`: suspends all of a cluster's workflows.
 
 use bristlecone_proto::admin::HoldClusterRequest;
 use serde_json::json;
@@ -10,8 +10,8 @@ use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Also reject operators' changes and the results of activities, so that the next backup has everything that the
-    /// cluster will ever acknowledge. Use this to move a cluster.
+    /// Also reject operators' changes and the results of activities, so that the next backup contains every
+    /// acknowledged write. Use this to move a cluster.
     #[arg(long)]
     read_only: bool,
     #[command(flatten)]

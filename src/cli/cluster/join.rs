@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use bristlecone_base::stdio;
 use bristlecone_proto::admin::JoinNodeRequest;
 use serde_json::json;
 use tokio::time::Instant;
@@ -11,7 +10,7 @@ use tokio::time::Instant;
 use super::super::Outcome;
 use super::Output;
 use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::output::{print_json, print_line};
+use crate::output::{self, print_json, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the command says what the node is waiting for.
@@ -23,14 +22,14 @@ pub(crate) struct Args {
     #[arg(value_name = "SEED")]
     seed: String,
     /// How long to wait for the node to become a member.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    timeout: u64,
+    #[arg(long, default_value = "1m", value_name = "DURATION", value_parser = crate::duration::timeout)]
+    timeout: Duration,
     #[command(flatten)]
     target: Target,
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let until = Instant::now() + Duration::from_secs(args.timeout);
+    let until = Instant::now() + args.timeout;
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     admin.join_node(JoinNodeRequest { seed: args.seed.clone() }).await.map_err(rpc_error)?;
     let mut reported = Instant::now();
@@ -44,7 +43,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             bail!("timed out waiting for the node to join; it keeps trying: {failure:#}");
         }
         if reported.elapsed() >= REPORT_INTERVAL {
-            stdio::report(format_args!("still waiting: {failure:#}"));
+            output::note(format_args!("still waiting: {failure:#}"));
             reported = Instant::now();
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -13,8 +13,8 @@ pub(crate) struct Args {
     /// Node id or name.
     node: String,
     /// How long to wait for the replicas to move. They keep moving after a timeout; run the command again to wait.
-    #[arg(long, default_value_t = 600, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    timeout: u64,
+    #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = crate::duration::timeout)]
+    timeout: Duration,
     /// Leave even if fewer running nodes than the replication factor remain.
     #[arg(long)]
     force: bool,
@@ -23,14 +23,13 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let timeout = Duration::from_secs(args.timeout);
-    let mut admin = args.target.connect(timeout).await?;
+    let mut admin = args.target.connect(args.timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
     let mut left = 0;
     for step in [Step::Begin, Step::Wait] {
         let request = LeaveNodeRequest { node_id, force: args.force, step: step.into() };
         let leave = async |time| admin.leave_node(with_deadline(request, time)).await;
-        left = wait_with_retries(timeout, leave).await?.replicas_left;
+        left = wait_with_retries(args.timeout, leave).await?.replicas_left;
         if left == 0 {
             break;
         }

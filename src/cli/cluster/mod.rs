@@ -1,7 +1,6 @@
 //! `bristlecone cluster`: inspects and changes a cluster through the admin service of any of its nodes.
 
 mod ca;
-mod check;
 pub(super) mod client;
 mod configure;
 mod drain;
@@ -11,19 +10,15 @@ mod join;
 mod leave;
 mod members;
 pub(super) mod progress;
-mod quarantined;
 mod rebalance;
 mod recover;
-mod release;
 mod remove;
 mod resume;
-mod soft_delete;
 mod status;
 mod token;
 mod transfer_leader;
-mod undelete;
 mod upgrade;
-mod usage;
+mod verify;
 pub(super) mod view;
 mod watch;
 
@@ -54,8 +49,8 @@ pub(super) enum Command {
     /// Compare the rows of all replicas now.
     ///
     /// A node whose rows differ from those of the majority restarts and repairs itself.
-    #[command(after_help = help::CLUSTER_CHECK)]
-    Check(check::Args),
+    #[command(after_help = help::CLUSTER_VERIFY)]
+    Verify(verify::Args),
     /// Add a waiting node to a cluster.
     ///
     /// The node at --address must have been started with an empty data directory, and without --bootstrap or --join.
@@ -78,23 +73,23 @@ pub(super) enum Command {
     Remove(remove::Args),
     /// Wait until shards, replicas and leaders are balanced, and show the progress.
     ///
-    /// The cluster balances itself, so this command is never needed to start that. See docs/operate/scaling.md.
+    /// The cluster balances itself, with or without this command. See docs/operate/scaling.md.
     #[command(after_help = help::CLUSTER_REBALANCE)]
     Rebalance(rebalance::Args),
-    /// Show or change the replication factor and the settings of placement.
+    /// Show or change the replication factor and the placement settings.
     #[command(after_help = help::CLUSTER_CONFIGURE)]
     Configure(configure::Args),
-    /// Stop running workflows until `cluster resume`, to contain a mistake or to move the cluster.
+    /// Suspend all workflows until `cluster resume`, to limit the damage of a mistake or to move the cluster.
     ///
     /// No task is dispatched and no timer fires, and applications' writes get UNAVAILABLE. Reads and backups continue.
     /// See docs/operate/disaster-recovery.md.
     Hold(hold::Args),
     /// Let a cluster that was held, or restored from a backup, run workflows.
     ///
-    /// After a restore, stop the cluster that was backed up first. The command refuses if that still responds or stores
-    /// restore points, which can take 20 seconds to find out.
+    /// After a restore, stop the cluster that was backed up first. This command fails if the old cluster still responds
+    /// or stores restore points. That check can take 20 seconds.
     Resume(resume::Args),
-    /// Rebuild a cluster that has lost its quorum for good, from the disks that survive. Needs no running cluster.
+    /// Rebuild a cluster that has permanently lost its quorum, from the surviving disks. Needs no running cluster.
     ///
     /// Reads the data directories of stopped nodes without changing them, and reports what may be lost. With --confirm,
     /// it writes a backup, from which `backup restore` makes a new cluster. See docs/operate/disaster-recovery.md.
@@ -111,16 +106,6 @@ pub(super) enum Command {
     Ca(ca::Command),
     /// Transfer the leadership of a Raft group to another replica.
     TransferLeader(transfer_leader::Args),
-    /// List quarantined workflows, schedules and standalone activities, with the reason for each.
-    Quarantined(Target),
-    /// Show the stored bytes and open workflows of each namespace, and its quotas.
-    Usage(usage::Args),
-    /// Release a workflow from quarantine.
-    Release(release::Args),
-    /// Stop a namespace's calls, timers and retention, and keep its data until it is restored or deleted.
-    SoftDelete(soft_delete::Args),
-    /// Restore a soft-deleted namespace, or a deleted one before its deletion delay expires.
-    Undelete(undelete::Args),
 }
 
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
@@ -129,7 +114,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Status(args) => status::run(args).await,
             Command::Members(target) => members::run(target).await,
             Command::Health(args) => health::run(args).await,
-            Command::Check(args) => check::run(args).await,
+            Command::Verify(args) => verify::run(args).await,
             Command::Join(args) => join::run(args).await,
             Command::Drain(args) => drain::run(args).await,
             Command::Undrain(args) => drain::undrain(args).await,
@@ -144,11 +129,6 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Token(command) => token::run(command).await,
             Command::Ca(command) => ca::run(command).await,
             Command::TransferLeader(args) => transfer_leader::run(args).await,
-            Command::Quarantined(target) => quarantined::run(target).await,
-            Command::Usage(args) => usage::run(args).await,
-            Command::Release(args) => release::run(args).await,
-            Command::SoftDelete(args) => soft_delete::run(args).await,
-            Command::Undelete(args) => undelete::run(args).await,
         }
     })
 }

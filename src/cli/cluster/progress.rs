@@ -1,4 +1,4 @@
-//! Paces a command that waits for a change of the cluster, and shows how far that has come.
+//! Paces a command that waits for a change of the cluster, and shows its progress.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::Output;
 use crate::output::print_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The least time between two reports. The text of a copy changes with every poll.
+/// Minimum time between two reports. While a replica is copied, the text changes with every poll.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state of one wait.

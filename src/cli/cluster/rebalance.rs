@@ -20,16 +20,16 @@ pub(crate) struct Args {
     /// List the remaining steps, and do not wait for them.
     #[arg(long, group = "action")]
     dry_run: bool,
-    /// Start no more automatic splits and moves, except to replace a node that leaves or is down.
+    /// Stop starting automatic splits and moves, except to replace a node that leaves or is down.
     #[arg(long, group = "action")]
     freeze: bool,
-    /// Allow them again.
+    /// Resume automatic splits and moves.
     #[arg(long, group = "action")]
     unfreeze: bool,
     /// How long to wait. The cluster keeps balancing itself after a timeout.
-    #[arg(long, group = "action", default_value_t = 3_600, value_name = "SECONDS")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    timeout: u64,
+    #[arg(long, group = "action", default_value = "1h", value_name = "DURATION")]
+    #[arg(value_parser = crate::duration::timeout)]
+    timeout: Duration,
     #[command(flatten)]
     target: Target,
 }
@@ -40,7 +40,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         return configure::apply(&args.target, change).await;
     }
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
-    let mut progress = Progress::new(args.target.output, Duration::from_secs(args.timeout));
+    let mut progress = Progress::new(args.target.output, args.timeout);
     loop {
         let (plan, view) = fetch(&mut admin).await?;
         // A frozen cluster finishes only the steps that it has begun.

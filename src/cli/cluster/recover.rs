@@ -41,10 +41,11 @@ pub(crate) struct Args {
     /// Write the recovered data. Without this flag, the command only reports what it would do.
     #[arg(long, requires = "to")]
     confirm: bool,
-    /// Recover although some slots are on none of the disks. All workflows in those slots are lost.
+    /// Recover even if some slots are on none of the disks. All workflows in those slots are lost.
     #[arg(long)]
     accept_lost_slots: bool,
-    /// The keys of --from. The first also encrypts the recovered data; see `backup generate-key`.
+    /// The file with the keys that the backups in --from are encrypted with. The first key also encrypts the recovered
+    /// data; see `backup generate-key`.
     #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
     key_file: Option<PathBuf>,
     #[command(flatten)]
@@ -111,13 +112,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 }
 
 impl Args {
-    /// Rejects a place to write to that is inside a surviving data directory, which must not change.
+    /// Rejects an output directory inside a surviving data directory, which must not change.
     fn check_outside(&self, flag: &str, place: Option<&Path>) -> anyhow::Result<()> {
         let Some(to) = place else { return Ok(()) };
         let existing = to.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
         for dir in &self.data_dir {
             let resolved = dir.canonicalize().with_context(|| format!("cannot access {}", dir.display()))?;
-            ensure!(!existing.starts_with(resolved), "{flag} is inside {}; choose another place", dir.display());
+            ensure!(!existing.starts_with(resolved), "{flag} is inside {}; choose another directory", dir.display());
         }
         Ok(())
     }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_base::stdio;
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::ResumeClusterRequest;
@@ -15,7 +14,7 @@ use tokio::time::timeout;
 use super::super::Outcome;
 use super::Output;
 use super::client::{self, Admin, Target, rpc_error, with_deadline};
-use crate::output::{print_json, print_line};
+use crate::output::{self, print_json, print_line};
 
 /// Includes the time for which the server watches the source's backups.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,7 +23,7 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Resume although another cluster may run the same workflows.
+    /// Resume even if another cluster may run the same workflows.
     #[arg(long)]
     force: bool,
     /// Let a clone deliver callbacks, call external Nexus endpoints, and store backups beside the original's. This also
@@ -45,7 +44,7 @@ pub(super) async fn run(Args { force, allow_outbound, target }: Args) -> anyhow:
     let request = with_deadline(ResumeClusterRequest { force, allow_outbound }, RESUME_TIMEOUT);
     let response = admin.resume_cluster(request).await.map_err(rpc_error)?.into_inner();
     for note in &response.notes {
-        stdio::report(format_args!("warning: {note}"));
+        output::warn(note);
     }
     if target.output == Output::Json {
         print_json(&json!({ "was_held": response.was_held, "restored": response.restore.is_some() }));
@@ -64,8 +63,8 @@ pub(super) async fn run(Args { force, allow_outbound, target }: Args) -> anyhow:
 }
 
 /// Fails if a node of the source responds, unless it was read-only before the restore point was taken. The server looks
-/// for new restore points, but a source that is idle or has lost one group's quorum stores none. Only the operator has
-/// the credentials to ask its nodes.
+/// for new restore points, but a source that is idle or has lost one group's quorum stores none. This check runs in the
+/// CLI, because only the operator has credentials for the source's nodes.
 async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Result<()> {
     let (connection, source) = (target.resolve()?, &restore.source_cluster_id);
     let ask = async |address: &String| {
@@ -81,7 +80,7 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
     ensure!(
         running.is_empty(),
         "cluster {source}, from which this one was restored, is still running at {}. Both would run the same \
-         workflows. Stop it for good and repeat the command, or pass --force",
+         workflows. Stop it permanently and repeat the command, or pass --force",
         running.into_iter().map(|(address, _)| address).collect::<Vec<_>>().join(", ")
     );
     let held_since = read_only.iter().filter_map(|(_, cluster)| cluster.hold?.since).map(|it| nanos(&it)).max();

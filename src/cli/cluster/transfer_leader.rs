@@ -11,7 +11,7 @@ use crate::output::{print_json, print_line};
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Raft group id, as shown by `cluster status`.
-    #[arg(long, value_name = "GROUP")]
+    #[arg(long, value_name = "ID")]
     group: u64,
     /// Id or name of the new leader.
     #[arg(long, value_name = "NODE")]

@@ -30,7 +30,7 @@ use crate::output::{print_line, print_text};
 
 /// A node that takes longer counts as failed. A working node responds within two seconds, even if its peers hang.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// An older point of the statistics does not describe the present.
+/// Statistics that are older than this are stale, and are not shown.
 const POINT_AGE_SECONDS_MAX: i64 = 10;
 
 /// Fetches the status from one node for as long as that works, and then from any other.

@@ -1,4 +1,4 @@
-//! `bristlecone migrate abort`: gives up a migration or an export, or ends the forwarding.
+//! `bristlecone migrate abort`: aborts a migration or an export, or stops the migration proxy.
 
 use bristlecone_proto::migration::{AbortMigrationRequest, Migration, Phase};
 use serde_json::json;
@@ -12,8 +12,8 @@ use crate::task_queue::Scope;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// After an abort, an export or a restore: delete the namespace here, so that its calls are no longer forwarded.
-    /// Temporal keeps it.
+    /// After an abort, an export or a restore: delete the namespace here, so that the migration proxy stops forwarding
+    /// its calls. The namespace in Temporal is not changed.
     #[arg(long)]
     stop_forwarding: bool,
     #[command(flatten)]

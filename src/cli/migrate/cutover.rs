@@ -11,15 +11,16 @@ use crate::{Outcome, duration};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Give up if writes would wait longer than this. Keep it below the timeout of your clients' calls [default: 5s].
+    /// Abort the cutover if writes would pause for longer than this. Keep it below the timeout of your clients' calls
+    /// [default: 5s].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_pause: Option<Duration>,
     /// Refuse the cutover if a client has written to Temporal directly within this time [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     quiet_for: Option<Duration>,
-    /// Afterwards, watch Temporal this long for clients that still write to it [default: 10m].
+    /// How long to watch Temporal after the cutover for clients that still write to it [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
-    watch: Option<Duration>,
+    watch_for: Option<Duration>,
     #[command(flatten)]
     scope: Scope,
 }
@@ -30,12 +31,12 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         namespace: args.scope.namespace()?,
         pause_max: args.max_pause.map(TryInto::try_into).transpose()?,
         quiet: args.quiet_for.map(TryInto::try_into).transpose()?,
-        watch: args.watch.map(TryInto::try_into).transpose()?,
+        watch: args.watch_for.map(TryInto::try_into).transpose()?,
     };
     let status = call_with_retries(target, async |admin| admin.cut_over_migration(request.clone()).await).await?;
     let of = |migration: &Migration| migration.cutover.clone().unwrap_or_default();
     let number = status.migration.as_ref().map_or(0, |it| of(it).number);
-    // A cutover that is given up has ended only once Temporal's schedules run again.
+    // An aborted cutover has ended only once Temporal's schedules run again.
     let has_ended = |it: &Migration| of(it).number >= number && of(it).finished.is_some() && !it.has_paused_schedules;
     let status = status::wait(target, status, has_ended).await?;
     let failure = status.migration.as_ref().map(of).unwrap_or_default().failure;

@@ -15,19 +15,20 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The namespace's name in Temporal. Calls are forwarded afterwards only if it is the same [default: the same].
+    /// The namespace's name in Temporal. The migration proxy forwards calls only if both names are equal [default:
+    /// --namespace].
     #[arg(long, value_name = "NAME")]
     temporal_namespace: Option<String>,
-    /// Most calls per second to Temporal while closed runs are copied [default: 200].
-    #[arg(long, value_name = "CALLS", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Maximum calls per second to Temporal while closed runs are copied [default: 200].
+    #[arg(long, value_name = "RATE", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// How long running activities may take to finish. No new ones start meanwhile [default: 1m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     drain_timeout: Option<Duration>,
-    /// After --drain-timeout, go on. Activities that are still running then run again in Temporal.
+    /// Continue after --drain-timeout. Activities that are still running are restarted in Temporal.
     #[arg(long)]
     restart_activities: bool,
-    /// Give up if calls would wait longer than this [default: 1m].
+    /// Abort the export if calls would pause for longer than this [default: 1m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_pause: Option<Duration>,
     #[command(flatten)]

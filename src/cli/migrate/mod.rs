@@ -1,4 +1,4 @@
-//! `bristlecone migrate`: moves a namespace from Temporal, and back.
+//! `bristlecone migrate`: migrates a namespace from Temporal, or exports it back.
 
 mod abort;
 mod cutover;
@@ -14,27 +14,28 @@ use super::task_queue::Scope;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
-    /// Report what a migration would move, and what it cannot. Only reads Temporal, and needs no running cluster.
+    /// Report what a migration would copy, and any blockers. Only reads Temporal, and needs no running cluster.
     Plan(plan::Flags),
-    /// Start to copy a namespace from Temporal, and to forward its calls there.
+    /// Start copying a namespace from Temporal. Until the cutover, the migration proxy forwards its calls there.
     ///
     /// Temporal keeps serving the namespace until the cutover. Run the command again to change the credentials or the
     /// rate. The cluster does the work, and resumes it after any crash.
     Start(start::Args),
-    /// Show the progress of migrations and exports, and what stands in their way.
+    /// Show the progress of migrations and exports, and any blockers.
     Status(status::Args),
-    /// Compare the history of every copied run with Temporal's. A copy that differs is made again.
+    /// Compare the history of every copied run with Temporal's. A run that differs is copied again.
     Verify(Scope),
-    /// Take the namespace over. Calls wait for a moment, and are then served by this cluster.
+    /// Make this cluster the owner of the namespace. Calls pause briefly, and this cluster then serves them.
     ///
     /// All clients and workers must use this cluster's address by now. If the pause would be too long, the cutover is
-    /// given up, and Temporal keeps the namespace.
+    /// aborted, and Temporal keeps the namespace.
     Cutover(cutover::Args),
-    /// Give up a migration before its cutover, or an export before its end.
+    /// Abort a migration before its cutover, or an export before it completes.
     ///
-    /// The copy is deleted. After a migration, calls are still forwarded to Temporal until --stop-forwarding.
+    /// The copy is deleted. After an aborted migration, the migration proxy keeps forwarding calls to Temporal until
+    /// you pass --stop-forwarding.
     Abort(abort::Args),
-    /// Move a namespace to Temporal, and read everything back before Temporal takes it over.
+    /// Move a namespace to Temporal, and verify the copy before Temporal becomes its owner.
     ///
     /// Closed runs are copied while applications run. Then running activities finish, and calls wait while open runs
     /// and schedules are copied. If anything fails, this cluster keeps the namespace. Temporal must have

@@ -1,10 +1,9 @@
-//! `bristlecone migrate plan`: reports what a migration would move, and what it cannot.
+//! `bristlecone migrate plan`: reports what a migration would copy, and any blockers.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
-use bristlecone_base::stdio;
 use bristlecone_migrate::plan::{self, Findings, Options, Plan, Runs};
 use bristlecone_migrate::source::Error;
 use bristlecone_migrate::temporal::{Dialer, SystemDialer, check_connection};
@@ -15,29 +14,29 @@ use super::endpoint::TemporalFlags;
 use crate::Outcome;
 use crate::cluster::view::{period, size};
 use crate::cluster::{Output, table};
-use crate::output::{print_json, print_line};
+use crate::output::{self, print_json, print_line};
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  Everything can move
+  0  There are no blockers
   1  Temporal cannot be read
-  2  Something prevents a cutover";
+  2  There are blockers";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct Flags {
     /// Name of the namespace in Temporal.
-    #[arg(short, long, env = "TEMPORAL_NAMESPACE", default_value = "default")]
+    #[arg(short, long, env = "TEMPORAL_NAMESPACE", default_value = "default", value_name = "NAME")]
     namespace: String,
-    /// Read through the public API only, because Temporal's admin service is closed.
+    /// Use only Temporal's public API. Needed if its admin service is not accessible.
     #[arg(long)]
     public_api: bool,
     /// Read every history instead of a sample, and list every finding.
     #[arg(long)]
     thorough: bool,
-    /// Most calls per second to Temporal.
-    #[arg(long, value_name = "CALLS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Maximum calls per second to Temporal.
+    #[arg(long, value_name = "RATE", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
     /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
@@ -60,7 +59,7 @@ pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
     let report = |plan: &Plan| {
         if reported.get().elapsed() >= PROGRESS_INTERVAL {
             reported.set(Instant::now());
-            stdio::report(format_args!("read {} open and {} closed runs so far", plan.open.count, plan.closed.count));
+            output::note(format_args!("read {} open and {} closed runs so far", plan.open.count, plan.closed.count));
         }
     };
     let plan = plan::survey(connection, &options, report).await.map_err(explain)?;
@@ -82,7 +81,7 @@ fn explain(error: Error) -> anyhow::Error {
 
 fn print_table(options: &Options, plan: &Plan) {
     print_line(format_args!("Namespace {} ({}) on Temporal {}\n", options.namespace, plan.namespace_id, plan.version));
-    let mut shown = table(&["WHAT MOVES", "COUNT", "HISTORY"]);
+    let mut shown = table(&["TO COPY", "COUNT", "HISTORY"]);
     for (name, runs) in [("Open runs", plan.open), ("Closed runs", plan.closed)] {
         shown.add_row([name.to_owned(), runs.count.to_string(), size(runs.bytes)]);
     }
@@ -100,8 +99,8 @@ fn print_table(options: &Options, plan: &Plan) {
     print_line(format_args!("Copying:   at least {copy_time}, at {} calls per second", options.rate));
     print_line(format_args!("Pause:     about {:.1}s, with {} busy runs", plan.pause.as_secs_f64(), plan.busy_runs));
     match &plan.way_back_closed {
-        Some(reason) => print_line(format_args!("Way back:  closed. {reason}")),
-        None => print_line("Way back:  open"),
+        Some(reason) => print_line(format_args!("Export:    not possible. {reason}")),
+        None => print_line("Export:    possible"),
     }
     let is_sample = !options.is_thorough && plan.histories_read < plan.open.count + plan.closed.count;
     let hint = if is_sample { "; --thorough reads all" } else { "" };
@@ -112,14 +111,14 @@ fn print_table(options: &Options, plan: &Plan) {
         }
     }
     if !plan.is_blocked() {
-        print_line("\nNothing prevents a cutover.");
+        print_line("\nThere are no blockers.");
     }
 }
 
-/// Findings of one kind are all blocking, or none is.
+/// Findings of one kind are either all blockers or all notes.
 fn print_findings(findings: &Findings, is_blocking: bool) {
     let Some(first) = findings.examples.first().filter(|first| first.is_blocking == is_blocking) else { return };
-    print_line(format_args!("\n{} ({}):", if is_blocking { "Cannot move" } else { "Note" }, first.kind));
+    print_line(format_args!("\n{} ({}):", if is_blocking { "Blocker" } else { "Note" }, first.kind));
     for finding in &findings.examples {
         // Ids come from Temporal's users, who must not control the terminal.
         let line = format!("{}: {}", finding.subject, finding.problem);

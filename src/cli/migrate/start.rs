@@ -1,4 +1,4 @@
-//! `bristlecone migrate start`: begins to copy a namespace from Temporal.
+//! `bristlecone migrate start`: starts copying a namespace from Temporal.
 
 use std::time::Duration;
 
@@ -15,15 +15,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Most calls per second that copying makes to Temporal. A hundredth of them may be listings [default: 500].
-    #[arg(long, value_name = "CALLS", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Maximum calls per second to Temporal for copying. List calls are limited to 1% of this [default: 500].
+    #[arg(long, value_name = "RATE", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Read through the public API only, because Temporal's admin service is closed. `migrate plan` says what that
-    /// cannot see.
+    /// Use only Temporal's public API. Needed if its admin service is not accessible. `migrate plan` reports what
+    /// cannot be copied that way.
     #[arg(long)]
     public_api: bool,
-    /// Continue a migration in a cluster that was restored from a backup. Temporal becomes the owner, so whatever has
-    /// happened after a cutover is lost.
+    /// Continue a migration in a cluster that was restored from a backup. Temporal becomes the owner, so all writes
+    /// since a cutover are lost.
     #[arg(long)]
     after_restore: bool,
     /// Wait until everything has been copied once.

@@ -1,10 +1,9 @@
-//! `bristlecone migrate status`, and how the other commands follow and print a migration.
+//! `bristlecone migrate status`, and the functions with which the other commands wait for a migration and print it.
 
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_backup::format_time;
-use bristlecone_base::stdio;
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos};
 use bristlecone_proto::migration::finding::Kind;
 use bristlecone_proto::migration::{
@@ -17,11 +16,11 @@ use tokio::time::{Instant, sleep};
 use crate::Outcome;
 use crate::cluster::Output;
 use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::output::{print_json, print_line};
+use crate::output::{self, print_json, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A command stops waiting once the cluster has been unreachable, or the migration has been failing, for this long.
-const PATIENCE: Duration = Duration::from_secs(120);
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -40,8 +39,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     Ok(Outcome::Done)
 }
 
-/// Shows the progress of a migration, starting from `status`, until `is_done` holds. Each poll connects anew, so any
-/// node may fail.
+/// Shows the progress of a migration, starting from `status`, until `is_done` holds. Each poll reconnects, so the wait
+/// survives the failure of any node.
 ///
 /// # Errors
 /// The cluster is unreachable or the migration is stuck for two minutes, or the namespace is deleted.
@@ -75,12 +74,12 @@ pub(super) async fn wait(
             Err(error) => Some(format!("{error:#}")),
         };
         match problem {
-            Some(problem) if last_healthy.elapsed() > PATIENCE => {
-                bail!("{problem}; the cluster keeps trying, and `bristlecone migrate status` shows how far it is");
+            Some(problem) if last_healthy.elapsed() > FAILURE_TIMEOUT => {
+                bail!("{problem}; the cluster keeps trying, and `bristlecone migrate status` shows the progress");
             }
             Some(problem) if bar.is_hidden() => {
                 if problem != reported {
-                    stdio::report(format_args!("{problem}; will retry"));
+                    output::note(format_args!("{problem}; will retry"));
                 }
                 reported = problem;
             }
@@ -152,7 +151,7 @@ fn describe_verification(verification: &Verification) -> String {
 fn describe_cutover(cutover: &Cutover) -> String {
     match cutover.finished.as_ref().map(nanos).map(format_time) {
         None => "running".into(),
-        Some(_) if !cutover.failure.is_empty() => format!("given up: {}", cutover.failure),
+        Some(_) if !cutover.failure.is_empty() => format!("aborted: {}", cutover.failure),
         Some(time) => format!("done at {time}; writes waited for {} ms", pause_ms(cutover)),
     }
 }
@@ -205,7 +204,7 @@ fn to_json(status: &MigrationStatus) -> Value {
 /// Returns the names of a finding's kind in JSON and in text.
 fn labels(finding: &Finding) -> (&'static str, &'static str) {
     match finding.kind() {
-        Kind::Refused => ("refused", "Cannot move"),
+        Kind::Refused => ("refused", "Blocker"),
         Kind::DirectWriter => ("direct-writer", "Direct writer"),
         Kind::Difference => ("difference", "Difference"),
         Kind::Note | Kind::Unspecified => ("note", "Note"),

@@ -26,10 +26,9 @@ pub(super) enum Command {
     /// Both halves stay on the same nodes, so no data is copied. Shards are never merged.
     #[command(after_help = help::SHARD_SPLIT)]
     Split(split::Args),
-    /// Move one replica of a shard to another node, and wait until it has arrived.
+    /// Move one replica of a shard to another node, and wait for the move to finish.
     ///
-    /// An unsafe move is refused with the reason. The cluster does not undo the move for the sake of balance until
-    /// another node joins.
+    /// An unsafe move is rejected. Automatic balancing does not undo the move until another node joins.
     #[command(after_help = help::SHARD_MOVE)]
     Move(move_replica::Args),
 }

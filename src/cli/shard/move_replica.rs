@@ -18,15 +18,15 @@ use crate::output::{print_json, print_line};
 pub(crate) struct Args {
     /// Shard id, as shown by `shard list`.
     shard: u64,
-    /// Id or name of the node that gives up its replica.
+    /// Id or name of the node to move the replica from.
     #[arg(long, value_name = "NODE")]
     from: String,
-    /// Id or name of the node that gets one.
+    /// Id or name of the node to move the replica to.
     #[arg(long, value_name = "NODE")]
     to: String,
     /// How long to wait. The replica keeps moving after a timeout.
-    #[arg(long, default_value_t = 600, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    timeout: u64,
+    #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = crate::duration::up_to_a_day)]
+    timeout: Duration,
     #[command(flatten)]
     target: Target,
 }
@@ -38,7 +38,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let version = find_shard(&before, group_id)?.version;
     let request = MoveShardRequest { group_id, source, target };
     retry(&mut admin, async |admin| admin.move_shard(request).await).await.map_err(rpc_error)?;
-    let progress = Progress::new(args.target.output, Duration::from_secs(args.timeout));
+    let progress = Progress::new(args.target.output, args.timeout);
     let is_done = follow(&mut admin, request, version, progress).await?;
     match args.target.output {
         Output::Json => print_json(&json!({ "group": group_id, "source": source, "target": target, "done": is_done })),
@@ -69,7 +69,7 @@ async fn follow(
         let is_moving = shard.version == version || shard.current_move.is_some_and(|current| current.target == target);
         let view = ClusterView::new(&status);
         let label = view.node_label(target);
-        ensure!(is_moving, "the move was abandoned; check {label} with `bristlecone cluster status`");
+        ensure!(is_moving, "the move was aborted; check {label} with `bristlecone cluster status`");
         let change = view.changes().remove(&group_id);
         if !progress.wait(format!("shard {group_id}: {}", change.as_deref().unwrap_or("starting the move"))).await {
             return Ok(false);

@@ -18,20 +18,19 @@ pub(crate) struct Args {
     /// Shard id, as shown by `shard list`.
     shard: u64,
     /// How long to wait. A split that has begun continues after a timeout.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    timeout: u64,
+    #[arg(long, default_value = "1m", value_name = "DURATION", value_parser = crate::duration::timeout)]
+    timeout: Duration,
     #[command(flatten)]
     target: Target,
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let timeout = Duration::from_secs(args.timeout);
-    let mut admin = args.target.connect(timeout).await?;
+    let mut admin = args.target.connect(args.timeout).await?;
     // Name the generation, so that a retry does not split the shard a second time.
     let generation = Some(find_shard(&status(&mut admin).await?, args.shard)?.generation);
     let request = SplitShardRequest { group_id: args.shard, generation };
     let split = async |time| admin.split_shard(with_deadline(request, time)).await;
-    let response = wait_with_retries(timeout, split).await?;
+    let response = wait_with_retries(args.timeout, split).await?;
     let (parent, child) = (response.parent.unwrap_or_default(), response.child.unwrap_or_default());
     match args.target.output {
         Output::Json => {

@@ -1,7 +1,8 @@
-//! `bristlecone task-queue`: lists task queues, and changes and shows their concurrency limits. `workflow-limit` shares
+//! `bristlecone task-queue`: lists task queues, and changes and shows their concurrency limits. `workflow limit` shares
 //! the arguments of a limit and their handling.
 
 mod list;
+mod unused;
 mod view;
 
 use anyhow::Context;
@@ -68,10 +69,11 @@ pub(super) struct SetArgs<S: Subject> {
     /// Limit for all fairness keys together.
     #[arg(long, value_name = "COUNT", group = "limits")]
     max: Option<u32>,
-    /// Limit for each fairness key that has no limit of its own. Those without a key share one such limit.
+    /// Limit for each fairness key that has no limit of its own. Tasks and workflows without a key share one such
+    /// limit.
     #[arg(long, value_name = "COUNT", group = "limits")]
     per_key: Option<u32>,
-    /// Limit for one fairness key. Repeatable. An empty KEY stands for those without a key.
+    /// Limit for one fairness key. May be repeated. An empty KEY selects those without a key.
     #[arg(long, value_name = "KEY=COUNT", value_parser = parse_key_limit, group = "limits")]
     key: Vec<(String, u32)>,
     /// A note that `describe` shows until the next change.
@@ -93,7 +95,7 @@ pub(super) struct UnsetArgs<S: Subject> {
     /// Remove the limit for fairness keys that have no limit of their own.
     #[arg(long, group = "limits")]
     per_key: bool,
-    /// Remove the limit of one fairness key. Repeatable.
+    /// Remove the limit of one fairness key. May be repeated.
     #[arg(long, value_name = "KEY", group = "limits")]
     key: Vec<String>,
     /// A note that `describe` shows until the next change.
@@ -105,7 +107,7 @@ pub(super) struct UnsetArgs<S: Subject> {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct DescribeArgs<S: Subject> {
-    /// Show this fairness key instead of the 100 busiest. Repeatable.
+    /// Show this fairness key instead of the 100 busiest. May be repeated.
     #[arg(long, value_name = "KEY")]
     key: Vec<String>,
     #[command(flatten)]
@@ -137,7 +139,8 @@ pub(super) async fn set(args: SetArgs<impl Subject>) -> anyhow::Result<Outcome> 
     };
     let set =
         call_with_retries(&scope.target, async |admin| admin.set_concurrency_limit(request.clone()).await).await?;
-    view::print_limit(scope.target.output, &LimitedQueue { limit: set.limit, ..subject });
+    view::print_limit(scope.target.output, &LimitedQueue { limit: set.limit, ..subject.clone() });
+    unused::warn_if_unused(&scope.target, request.namespace, &subject).await;
     Ok(Outcome::Done)
 }
 

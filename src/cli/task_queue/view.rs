@@ -125,7 +125,7 @@ fn print_fields(fields: Vec<(&str, String)>) {
 fn state_text(status: Option<&LimitStatus>) -> String {
     let Some(status) = status else { return "unknown: the broker did not respond".to_owned() };
     let state = match status.throttle() {
-        Throttle::Counting => "stopped until all that is running is counted",
+        Throttle::Counting => "paused while the broker counts what is running",
         Throttle::Queue => "at its limit",
         Throttle::None | Throttle::Key => "has free permits",
     };
@@ -172,7 +172,7 @@ fn limit_json(limit: &ConcurrencyLimit) -> Value {
 fn throttle_name(throttle: Throttle) -> Option<&'static str> {
     match throttle {
         Throttle::None => None,
-        Throttle::Queue => Some("queue-limit"),
+        Throttle::Queue => Some("total-limit"),
         Throttle::Key => Some("key-limit"),
         Throttle::Counting => Some("counting"),
     }

@@ -147,7 +147,7 @@ fn leadership_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
 
 fn replica_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
     let (name, mut found) = (group_name(group.id), Vec::new());
-    let differ = |summary| kinds::REPLICAS_DIFFER.found(summary).command("cluster check");
+    let differ = |summary| kinds::REPLICAS_DIFFER.found(summary).command("cluster verify");
     if group.disputed {
         found.push(differ(format!(
             "{name}: the rows of the replicas differ, and no majority agrees; see docs/operate/self-repair.md"

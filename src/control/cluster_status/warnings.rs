@@ -21,8 +21,8 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
     found.extend(archival.map(|warning| kinds::ARCHIVAL.found(warning).command("archive status")));
     let count = view.quarantined_workflows;
     if count > 0 {
-        let summary = format!("quarantined workflows: {count} (see `bristlecone cluster quarantined`)");
-        found.push(kinds::WORKFLOWS_QUARANTINED.found(summary).command("cluster quarantined"));
+        let summary = format!("quarantined workflows: {count} (see `bristlecone quarantine list`)");
+        found.push(kinds::WORKFLOWS_QUARANTINED.found(summary).command("quarantine list"));
     }
     let backup = view.backup_warnings.iter().cloned();
     found.extend(backup.map(|warning| kinds::BACKUP.found(warning).command("backup status")));

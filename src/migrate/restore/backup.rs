@@ -105,7 +105,7 @@ impl Restorer<'_> {
             if let Selection::Entities { encoded_ids, .. } = selection
                 && let Some(encoded_id) = encoded_ids.get(index).filter(|_| is_empty)
             {
-                let reason = "the restore point does not have it; check the ids, or choose an earlier time with --to";
+                let reason = "the restore point does not have it; check the ids, or choose an earlier time with --at";
                 self.observe(&subject(encoded_id), Err(Stop::Failed(reason.into())))?;
             }
         }

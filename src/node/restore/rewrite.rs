@@ -42,7 +42,7 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData, from: St
     let (source, mut restore) = (MetaView::load(store, 0)?, restored.restore.clone().unwrap_or_default());
     ensure!(
         restore.is_clone || !source.is_clone(),
-        "this is the backup of a clone for testing, of cluster {}. Choose the real cluster with --cluster, or pass \
+        "this is the backup of a clone for testing, of cluster {}. Choose the real cluster with --cluster-id, or pass \
          --clone to make another clone",
         source.description().source_cluster_id
     );

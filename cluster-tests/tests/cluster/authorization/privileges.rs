@@ -154,7 +154,7 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
     let target = nexus::EndpointTarget { variant: Some(nexus::endpoint_target::Variant::Worker(worker)) };
     let spec = nexus::EndpointSpec { name: "pay".into(), target: Some(target), description: None };
     root.send(&message!(CreateNexusEndpointRequest { spec: spec })).await.expect("created");
-    assert_success(&secured.cli("auth endpoint allow pay --caller shop"));
+    assert_success(&secured.cli("auth endpoint set pay --caller shop"));
     assert_eq!(json(&secured.cli("auth endpoint list -o json"), 0)[0]["callers"], serde_json::json!([SHOP]));
     for namespace in ["other", SHOP] {
         root.send(&start(namespace, "caller")).await.expect("started");

@@ -86,7 +86,7 @@ async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
     shop.send(&start(SHOP, "late")).await.expect("there is room again");
     secured.root().send(&message!(DeleteNamespaceRequest { namespace: SHOP })).await.expect("deleted");
     until("the namespace to be gone", WAIT, || async {
-        let usage = json(&secured.cli("cluster usage -o json"), 0);
+        let usage = json(&secured.cli("namespace usage -o json"), 0);
         if usage.to_string().contains(SHOP) { Err(usage) } else { Ok(()) }
     })
     .await;
@@ -168,8 +168,11 @@ async fn wait_for_usage(secured: &Secured, holds: impl Fn(&Value) -> bool) {
     let token = secured.issuer.token("reader", &["shop:read"]);
     for number in secured.cluster.numbers() {
         until("the usage", WAIT, || async {
-            let output =
-                secured.cluster.cli(number, &["usage", "-n", SHOP, "-o", "json", "--tls=false", "--api-key", &token]);
+            let output = secured.cluster.command(
+                number,
+                "namespace",
+                &["usage", "-n", SHOP, "-o", "json", "--tls=false", "--api-key", &token],
+            );
             let usage: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             if holds(&usage[0]) { Ok(()) } else { Err(output) }
         })

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use tonic::{Code, Status};
 
 use super::{WORKFLOWS, back_up, backup_uri, join_restored, start_workflows};
-use crate::{assert_success, json, stdout, wait_cli_done, wait_cli_error, wait_cli_success};
+use crate::{assert_success, json, stdout, wait_cli_error, wait_cli_success, wait_done};
 
 const HOUR: prost_types::Duration = prost_types::Duration { seconds: 3_600, nanos: 0 };
 const SCHEDULED_RUNS: &str = "WorkflowType = 'Scheduled'";
@@ -266,7 +266,7 @@ async fn check_jobs_held(cluster: &Cluster) {
     assert!(archival::is_stored(&Api::new(&cluster.addresses()), "w-0", "").await, "retention ran");
     archival::wait_status(cluster, 1, "a run that waits for archival", |status| status["backlog"].as_u64() >= Some(1))
         .await;
-    wait_cli_done(cluster, 1, &["undelete", "doomed"], "there is no namespace").await;
+    wait_done(|| cluster.command(1, "namespace", &["undelete", "-n", "doomed"]), "there is no namespace").await;
     let request = DescribeNamespaceRequest { namespace: "doomed".into(), ..Default::default() };
     let api = Api::new(&cluster.addresses());
     let described = api.call(request, |mut client, request| async move { client.describe_namespace(request).await });

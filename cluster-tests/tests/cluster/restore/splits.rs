@@ -43,7 +43,7 @@ async fn nothing_is_lost_on_either_side_of_two_splits() {
     backups.verify_all();
 
     for (batches, time) in (1..).zip(&times) {
-        let groups = restore(&["--from", &uri, "--to", time], batches).await;
+        let groups = restore(&["--from", &uri, "--at", time], batches).await;
         assert_eq!([child.group_id, grandchild.group_id].map(|id| groups.contains(&id)), [batches > 1, batches > 2]);
     }
 

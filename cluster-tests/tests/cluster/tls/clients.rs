@@ -47,6 +47,10 @@ async fn commands_use_the_temporal_settings_and_explain_failures() {
 
     succeeds(members(&format!("--tls-ca-path ca.crt {ADMIN}"))).await;
     succeeds(with(members(""), &data)).await;
+    // Flags override the variables of their alternatives.
+    let wrong =
+        [("TEMPORAL_TLS_SERVER_CA_CERT_DATA", "wrong"), ("TEMPORAL_API_KEY", "wrong"), ("TEMPORAL_TLS", "false")];
+    succeeds(with(members("--tls-ca-path ca.crt --api-key-file admin-key"), &wrong)).await;
     succeeds(with(members(""), &[key, ("SSL_CERT_FILE", "ca.crt")])).await;
     let unverified = [key, ("TEMPORAL_TLS_DISABLE_HOST_VERIFICATION", "true"), ("TEMPORAL_TLS_SERVER_NAME", "other")];
     succeeds(with(members(""), &unverified)).await;
@@ -69,9 +73,9 @@ async fn commands_use_the_temporal_settings_and_explain_failures() {
         (members("--tls-ca-path ca.crt"), "permission denied"),
         (members("--tls-cert-path clients/admin.crt"), "needs both"),
         (members("--profile staging"), "--profile staging is not in"),
-        (with(members("--tls-ca-path ca.crt"), &data), "cannot be used together"),
+        (with(with(members(""), &[("TEMPORAL_TLS_SERVER_CA_CERT_PATH", "ca.crt")]), &data), "cannot be used together"),
         (with(members(""), &[("TEMPORAL_TLS_CLIENT_KEY_PATH", client_key)]), "holds PEM text"),
-        (bristlecone(certs, &format!("bench noop --target {address}")), "the server requires TLS"),
+        (bristlecone(certs, &format!("bench noop --address {address}")), "the server requires TLS"),
     ] {
         let output = command.output().expect("run the command");
         assert_error(&output, message);

@@ -101,7 +101,7 @@ fn bad_files_and_flags_get_errors_that_name_the_remedy() {
     assert!(assert_success(&run(certs, "config validate node.toml")).contains("client-ca.crt"));
     let ending = json(&run(certs, &format!("config validate -o json {}", pair("ending.pem", "ending.pem"))), 2);
     assert!(ending["problems"][0]["message"].to_string().contains("ending.pem expires at"), "{ending}");
-    assert_eq!(json(&run(certs, "cert inspect -o json expired.pem"), 2)[0]["status"], "expired");
+    assert_eq!(json(&run(certs, "cert describe -o json expired.pem"), 2)[0]["status"], "expired");
 }
 
 #[tier(ci, needs(openssl))]
@@ -120,18 +120,18 @@ fn cert_commands_write_private_files_that_strict_verifiers_accept() {
     assert_error(&run(certs, "start --data-dir data --join-token new/join-token"), "use --join-token-file");
 
     let before = certs.read("new/server.crt");
-    assert_error(&run(certs, "cert init --dir new"), "use `cert server`");
+    assert_error(&run(certs, "cert init --dir new"), "use `cert issue-server`");
     for again in ["init", "server", "client admin"] {
         assert_error(&run(certs, &format!("cert {again} --dir new")), "pass --force");
     }
-    assert_error(&run(certs, "cert server --dir new --force --host db:7233"), "leave out any scheme or port");
-    assert_error(&run(certs, "cert client ../ca --dir new --force"), "letters, digits");
+    assert_error(&run(certs, "cert issue-server --dir new --force --host db:7233"), "leave out any scheme or port");
+    assert_error(&run(certs, "cert issue-client ../ca --dir new --force"), "letters, digits");
     assert_eq!(certs.read("new/server.crt"), before);
 
-    assert_success(&run(certs, "cert server --dir new --force --days 9000"));
-    assert_success(&run(certs, "cert client worker --dir new"));
+    assert_success(&run(certs, "cert issue-server --dir new --force --ttl 9000d"));
+    assert_success(&run(certs, "cert issue-client worker --dir new"));
     assert_ne!(certs.read("new/server.crt"), before);
-    let shown = json(&run(certs, "cert inspect -o json new/server.crt new/ca.crt new/clients/worker.crt"), 0);
+    let shown = json(&run(certs, "cert describe -o json new/server.crt new/ca.crt new/clients/worker.crt"), 0);
     let names = ["db.example.com", "*.example.com", "localhost", "10.0.0.1", "127.0.0.1", "::1"];
     assert_eq!(shown[0]["names"], serde_json::json!(names), "a renewal keeps the names");
     assert_eq!(shown[0]["not_after"], shown[1]["not_after"], "no certificate outlasts its CA");

@@ -1,5 +1,5 @@
-//! The calls with which `bristlecone restore` writes namespaces, runs and schedules. The command reads them itself, so
-//! the cluster needs neither access to the backup nor its key.
+//! The calls with which `bristlecone workflow restore` writes namespaces, runs and schedules. The command reads them
+//! itself, so the cluster needs neither access to the backup nor its key.
 
 use bristlecone_engine::metadata::migration::copy_settings;
 use bristlecone_machine::reply::{self, code};
@@ -32,7 +32,7 @@ pub(crate) async fn recreate_namespace(
     let view = admin.meta.view();
     let namespace = match (view.namespace(&name), request.settings) {
         (Some(entry), _) if entry.is_deleted() || entry.is_soft_deleted() => {
-            let message = format!("namespace {name} is deleted; `bristlecone cluster undelete` may bring it back");
+            let message = format!("namespace {name} is deleted; `bristlecone namespace undelete` may bring it back");
             return Err(reply::failed_precondition(message));
         }
         (Some(entry), _) if request.finish => {
@@ -44,7 +44,7 @@ pub(crate) async fn recreate_namespace(
             let holder = view.namespace_by_id(&settings.id);
             // Its id is worth the wait: API keys and archives refer to it, and its runs still use their ids.
             if holder.is_some_and(|entry| entry.is_deleted()) {
-                let message = "the deleted namespace has not been removed yet; try `bristlecone cluster undelete`, \
+                let message = "the deleted namespace has not been removed yet; try `bristlecone namespace undelete`, \
                                or run this again later";
                 return Err(reply::plain(code::UNAVAILABLE, message));
             }

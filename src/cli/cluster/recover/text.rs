@@ -30,7 +30,7 @@ pub(super) fn report(report: &Report) -> String {
     parts.join("\n\n")
 }
 
-/// Names the better alternatives, and gives the command that writes the recovered data.
+/// Returns any safer alternatives, and the command that writes the recovered data.
 pub(super) fn dry_run(args: &Args, report: &Report) -> String {
     let to = args.to.as_ref().map_or_else(|| "recovered".to_string(), quoted);
     let accept = if report.lost_slots() > 0 { " --accept-lost-slots" } else { "" };
@@ -42,7 +42,7 @@ pub(super) fn dry_run(args: &Args, report: &Report) -> String {
     )
 }
 
-/// Gives the commands that lead from the written point to a running cluster.
+/// Returns the commands that start a new cluster from the written point.
 pub(super) fn next_steps(args: &Args, point: &PointRef) -> String {
     let from = args.to.as_ref().map(quoted).unwrap_or_default();
     let old = args.data_dir.first().map(|dir| dir.components().as_path().display().to_string()).unwrap_or_default();
@@ -109,7 +109,7 @@ fn ranges(slots: &[Slot]) -> String {
 }
 
 fn corrections(corrections: &Corrections) -> Vec<String> {
-    let describe = |name| format!("The metadata lacks a namespace that has workflows. It comes back as {name}.");
+    let describe = |name| format!("The metadata lacks a namespace that has workflows. It is recovered as {name}.");
     let mut parts: Vec<String> = corrections.namespaces.iter().map(describe).collect();
     if corrections.workflows.is_empty() {
         parts.push("No mismatch between workflows was found.".to_string());

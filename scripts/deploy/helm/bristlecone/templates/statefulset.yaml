@@ -111,7 +111,7 @@ spec:
             - --if-empty
             - --data-dir=/var/lib/bristlecone/data
             - --replication-factor={{ .Values.bootstrap.replicationFactor }}
-            {{- range $key, $flag := dict "from" "--from" "point" "--point" "time" "--to" "cluster" "--cluster" }}
+            {{- range $key, $flag := dict "from" "--from" "point" "--point" "time" "--at" "cluster" "--cluster-id" }}
             {{- with get $.Values.restore $key }}
             - {{ printf "%s=%s" $flag . | quote }}
             {{- end }}

@@ -35,7 +35,7 @@ export function errorState(error, { retry, title } = {}) {
   const { namespace } = error.details?.find(({ state }) => state === 'NAMESPACE_STATE_SOFT_DELETED') ?? {};
   if (namespace) {
     return emptyState('This namespace is soft-deleted', 'Its data is kept, and nothing runs until it is restored:',
-      h('code', null, `bristlecone cluster undelete ${namespace}`));
+      h('code', null, `bristlecone namespace undelete --namespace ${namespace}`));
   }
   return h('div', { class: 'state error', role: 'alert', key: 'error' },
     icon(error.code === Code.PERMISSION_DENIED ? 'lock' : 'error'),

@@ -117,7 +117,7 @@ function quarantined(cause) {
   return {
     kind: 'quarantine',
     text: say`The workflow is quarantined, so its timers and tasks are suspended: ${name(cause)}.`,
-    remedy: 'Fix the cause and run `bristlecone cluster release`, or delete it with `temporal workflow delete`.',
+    remedy: 'Fix the cause and run `bristlecone quarantine release`, or delete it with `temporal workflow delete`.',
   };
 }
 

@@ -1,4 +1,4 @@
-//! `bristlecone cluster check`: compares the rows of all replicas now, and shows the results.
+//! `bristlecone cluster verify`: compares the rows of all replicas now, and shows the results.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -105,7 +105,7 @@ async fn check_part(target: &Target, request: CheckReplicasRequest) -> anyhow::R
     match admin.check_replicas(with_deadline(request, CHECK_TIMEOUT)).await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if is_unavailable(&status) => Err(rpc_error(status).context(
-            "the check was interrupted. A node that finds its own rows to be wrong restarts at once, so see \
+            "the check was interrupted, perhaps because a node found its own rows corrupt and restarted. See \
                  `bristlecone cluster health`, and run the check again",
         )),
         Err(status) => Err(rpc_error(status)),

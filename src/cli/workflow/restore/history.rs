@@ -1,34 +1,20 @@
-//! `bristlecone restore history`.
+//! `bristlecone workflow restore --from-history`.
 
 use std::cmp::Reverse;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_migrate::restore::{JsonRun, Observer, Origin};
 
-use super::Destination;
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    /// Files with one history each.
-    #[arg(required = true, value_name = "FILE")]
-    files: Vec<PathBuf>,
-    /// The workflow id, for one file [default: the one in the history].
-    #[arg(long, short, value_name = "ID")]
-    workflow_id: Option<String>,
-    /// The run id, for one file [default: the one in the history].
-    #[arg(long, short, value_name = "ID")]
-    run_id: Option<String>,
-    #[command(flatten)]
-    pub(super) destination: Destination,
-}
+use super::Args;
 
 pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<()> {
-    let has_id = args.workflow_id.is_some() || args.run_id.is_some();
-    ensure!(!has_id || args.files.len() == 1, "--workflow-id and --run-id apply to one file only");
+    let has_id = !args.workflow_id.is_empty() || args.run_id.is_some();
+    ensure!(!has_id || args.from_history.len() == 1, "--workflow-id and --run-id apply to one file only");
+    ensure!(args.workflow_id.len() <= 1, "--from-history takes only one --workflow-id");
     // Each file is read twice, so that only one is in memory, and a bad one is found before anything is written.
     let name = args.destination.source_namespace()?;
-    let started = args.files.iter().map(|path| {
+    let started = args.from_history.iter().map(|path| {
         let run = read(path)?;
         // A history does not name its own namespace. A copy that kept these references would act on the originals.
         if args.destination.source_namespace.is_none()
@@ -36,7 +22,7 @@ pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<(
         {
             bail!(
                 "{}: its parent or a child is in namespace {other:?}; pass --source-namespace with the namespace that \
-                 the run itself comes from",
+                 the run comes from",
                 path.display()
             );
         }
@@ -47,7 +33,7 @@ pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<(
     let restorer = args.destination.open(Origin { name: &name, id: "", settings: None }, observer).await?;
     for (_, path) in files {
         let mut run = read(path)?;
-        run.workflow_id = args.workflow_id.clone().unwrap_or(run.workflow_id);
+        run.workflow_id = args.workflow_id.first().cloned().unwrap_or(run.workflow_id);
         run.run_id = args.run_id.clone().unwrap_or(run.run_id);
         restorer.restore_json(run).await.with_context(|| path.display().to_string())?;
     }

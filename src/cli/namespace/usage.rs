@@ -1,18 +1,18 @@
-//! `bristlecone cluster usage`: what each namespace uses, and its quotas.
+//! `bristlecone namespace usage`: shows what each namespace uses, and its quotas.
 
 use bristlecone_proto::admin::{DescribeUsageRequest, NamespaceUsage};
 use serde_json::{Value, json};
 
-use super::super::Outcome;
-use super::client::{Target, call_with_retries};
-use super::view::size;
-use super::{Output, table};
+use crate::Outcome;
+use crate::cluster::client::{Target, call_with_retries};
+use crate::cluster::view::size;
+use crate::cluster::{Output, table};
 use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Show only this namespace. Showing all needs a role in the cluster.
-    #[arg(long, short)]
+    #[arg(long, short, value_name = "NAME")]
     namespace: Option<String>,
     #[command(flatten)]
     target: Target,

@@ -1,17 +1,18 @@
-//! `bristlecone cluster soft-delete`: stops a namespace, and keeps its data.
+//! `bristlecone namespace soft-delete`: stops a namespace, and keeps its data.
 
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::SoftDeleteNamespaceRequest;
 use serde_json::json;
 
-use super::super::Outcome;
-use super::Output;
-use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
 use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Name of the namespace.
+    #[arg(long, short, value_name = "NAME")]
     namespace: String,
     #[command(flatten)]
     target: Target,
@@ -25,7 +26,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     match target.output {
         Output::Json => print_json(&json!({ "namespace": namespace, "soft_deleted": true })),
         Output::Table => {
-            print_line(format_args!("namespace {namespace} was soft-deleted; `cluster undelete` restores it"));
+            print_line(format_args!(
+                "namespace {namespace} was soft-deleted; `bristlecone namespace undelete` undoes that"
+            ));
         }
     }
     Ok(Outcome::Done)

@@ -1,11 +1,11 @@
-//! `bristlecone cluster quarantined`: lists quarantined workflows, schedules and standalone activities.
+//! `bristlecone quarantine list`: lists quarantined workflows, schedules and standalone activities.
 
 use bristlecone_control::cluster_status::{ClusterView, shard_status};
 use serde_json::json;
 
-use super::super::Outcome;
-use super::client::Target;
-use super::{Output, table};
+use crate::Outcome;
+use crate::cluster::client::Target;
+use crate::cluster::{Output, table};
 use crate::output::{print_json, print_line};
 
 pub(super) async fn run(target: Target) -> anyhow::Result<Outcome> {

@@ -1,4 +1,4 @@
-//! `bristlecone cert inspect`: shows the certificates in PEM files.
+//! `bristlecone cert describe`: shows the certificates in PEM files.
 
 use std::path::{Path, PathBuf};
 

@@ -1,26 +1,26 @@
-//! `bristlecone cluster release`: releases a workflow from quarantine.
+//! `bristlecone quarantine release`: releases a workflow from quarantine.
 
 use bristlecone_proto::admin::ReleaseWorkflowRequest;
 use serde_json::json;
 
-use super::super::Outcome;
-use super::Output;
-use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::cluster::client::{REQUEST_TIMEOUT, rpc_error};
 use crate::output::{print_json, print_line};
+use crate::task_queue::Scope;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Id of the quarantined workflow.
+    #[arg(long, short, value_name = "ID")]
     workflow_id: String,
-    /// Namespace of the workflow.
-    #[arg(long, short, env = "TEMPORAL_NAMESPACE", default_value = "default", value_name = "NAME")]
-    namespace: String,
     #[command(flatten)]
-    target: Target,
+    scope: Scope,
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let Args { workflow_id, namespace, target } = args;
+    let Args { workflow_id, scope } = args;
+    let (namespace, target) = (scope.namespace()?, scope.target);
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
     let request = ReleaseWorkflowRequest { namespace, workflow_id: workflow_id.clone() };
     admin.release_workflow(request).await.map_err(rpc_error)?;

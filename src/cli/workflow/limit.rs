@@ -1,18 +1,18 @@
-//! `bristlecone workflow-limit`: changes and shows the limits on running workflows.
+//! `bristlecone workflow limit`: changes and shows the limits on running workflows.
 
 use bristlecone_proto::admin::LimitedQueue;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Subcommand};
 
-use super::Outcome;
-use super::task_queue::{self, DescribeArgs, Scope, SetArgs, Subject, UnsetArgs};
+use crate::Outcome;
+use crate::task_queue::{self, DescribeArgs, Scope, SetArgs, Subject, UnsetArgs};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Command {
+pub(crate) enum Command {
     /// Set limits, and keep the type's other limits. Requires the namespace's admin role.
     ///
-    /// Further starts are accepted, and wait in order. A limit of 0 lets no run begin. Runs that have begun are
-    /// counted, but never interrupted.
+    /// Further starts are accepted, and wait in the start queue. A limit of 0 lets no run begin. Runs that have begun
+    /// are counted, but never interrupted.
     Set(SetArgs<TypeArgs>),
     /// Remove limits. Requires the namespace's admin role.
     Unset(UnsetArgs<TypeArgs>),
@@ -24,7 +24,7 @@ pub(super) enum Command {
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("types").required(true)))]
-pub(super) struct TypeArgs {
+pub(crate) struct TypeArgs {
     /// The workflow type.
     #[arg(long = "type", value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), group = "types")]
     workflow_type: Option<String>,
@@ -36,7 +36,7 @@ pub(super) struct TypeArgs {
 }
 
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
-    super::serve::block_on(async {
+    crate::serve::block_on(async {
         match command {
             Command::Set(args) => task_queue::set(args).await,
             Command::Unset(args) => task_queue::unset(args).await,

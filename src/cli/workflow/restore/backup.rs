@@ -1,58 +1,28 @@
-//! `bristlecone restore backup`.
+//! `bristlecone workflow restore --from-backup`.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bristlecone_backup::{PointRef, PointSelector, Repository, format_time};
-use bristlecone_base::stdio;
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_migrate::restore::{Observer, Origin, Selection};
+use bristlecone_objects::BlobUri;
 use bristlecone_proto::EntityKind;
-use bristlecone_storage::runtime::{Clock, SystemClock, UnixNanos};
-use clap::ArgGroup;
+use bristlecone_storage::runtime::{Clock, SystemClock};
 
-use super::Destination;
-use crate::backup::{Download, Source, byte_progress, parse_time, point_or_newest};
+use super::Args;
+use crate::backup::{Download, Source, byte_progress, point_or_newest};
 use crate::cluster::client::rpc_error;
+use crate::output;
 
-#[derive(Debug, clap::Args)]
-#[command(group(ArgGroup::new("selection").required(true).multiple(true)))]
-pub(crate) struct Args {
-    #[command(flatten)]
-    source: Source,
-    /// Use the newest point at or before this time, such as 2026-03-14T09:26:00Z [default: the newest point].
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    to: Option<UnixNanos>,
-    /// Use the point with this id, from `backup list`.
-    #[arg(long, value_name = "ID", conflicts_with = "to")]
-    point: Option<String>,
-    /// Restore all runs of this workflow. Repeatable. Children are not included.
-    #[arg(long, short, value_name = "ID", group = "selection")]
-    workflow_id: Vec<String>,
-    /// Restore only this run of the workflow.
-    #[arg(long, short, value_name = "ID", requires = "workflow_id", conflicts_with = "schedule_id")]
-    run_id: Option<String>,
-    /// Restore this schedule. Repeatable.
-    #[arg(long, short, value_name = "ID", group = "selection")]
-    schedule_id: Vec<String>,
-    /// Restore all runs and schedules that are missing, and the namespace itself if it is.
-    #[arg(long, group = "selection", conflicts_with_all = ["workflow_id", "schedule_id"])]
-    all: bool,
-    /// Where to unpack the shards that are needed, which with --all are all [default: the system's].
-    #[arg(long, value_name = "DIR")]
-    temp_dir: Option<PathBuf>,
-    #[command(flatten)]
-    pub(super) destination: Destination,
-}
-
-pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<()> {
-    let repository = args.source.open().await?;
-    let point = match args.to {
+pub(super) async fn run(args: &Args, uri: &BlobUri, observer: Observer<'_>) -> anyhow::Result<()> {
+    let (cluster_id, key_file) = (args.cluster_id.clone(), args.backup_key_file.clone());
+    let repository = Source { from: uri.clone(), cluster_id, key_file, retry: args.retry }.open().await?;
+    let point = match args.at {
         Some(time) => repository.find_point(&PointSelector::Time(time)).await?,
         None => point_or_newest(&repository, args.point.as_deref()).await?,
     };
-    stdio::report(format_args!("using the restore point of {}", format_time(point.time)));
+    output::note(format_args!("using the restore point of {}", format_time(point.time)));
     repository.with_lease(&point, Box::pin(restore(args, &repository, &point, observer)), Result::is_err).await?
 }
 
@@ -64,7 +34,7 @@ async fn restore(args: &Args, repository: &Repository, point: &PointRef, observe
     let rows = download.load(meta, Arc::new(|_| ())).await?;
     let (view, name) = (MetaView::load(&*rows, 0)?, args.destination.source_namespace()?);
     let entry = view.namespace(&name).filter(|entry| !entry.is_deleted());
-    let missing = || format!("the restore point has no namespace {name}; choose an earlier time with --to");
+    let missing = || format!("the restore point has no namespace {name}; choose an earlier time with --at");
     let namespace = &entry.with_context(missing)?.record;
     ensure!(!namespace.migration_phase().is_remote(), "at the restore point, Temporal owned namespace {name}");
 

@@ -1,4 +1,4 @@
-//! `bristlecone cluster undelete`: restores a soft-deleted namespace, or a deleted one during its deletion delay.
+//! `bristlecone namespace undelete`: undoes a soft deletion, or a deletion whose delay has not expired yet.
 
 use bristlecone_proto::admin::UndeleteNamespaceRequest;
 use bristlecone_proto::grpc::{OperatorServiceClient, WorkflowServiceClient};
@@ -7,14 +7,15 @@ use bristlecone_proto::temporal::api::operatorservice::v1::RestoreNamespaceReque
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
 use serde_json::json;
 
-use super::super::Outcome;
-use super::Output;
-use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
 use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Original name of the namespace, or the name that it was given when it was deleted.
+    #[arg(long, short, value_name = "NAME")]
     namespace: String,
     #[command(flatten)]
     target: Target,
@@ -26,7 +27,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let describe = DescribeNamespaceRequest { namespace: namespace.clone(), ..Default::default() };
     let described = WorkflowServiceClient::new(channel.clone()).describe_namespace(describe).await;
     let info = described.ok().and_then(|response| response.into_inner().namespace_info);
-    // The namespace's own admin may restore it after a soft deletion. The admin service needs the cluster's.
+    // The namespace's own admin may undo a soft deletion. The admin service needs the cluster's admin role.
     let namespace = if info.is_some_and(|info| info.state() == NamespaceState::SoftDeleted) {
         let restore = RestoreNamespaceRequest { namespace: namespace.clone(), ..Default::default() };
         OperatorServiceClient::new(channel).restore_namespace(restore).await.map_err(rpc_error)?;
@@ -38,7 +39,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     };
     match target.output {
         Output::Json => print_json(&json!({ "namespace": namespace, "undeleted": true })),
-        Output::Table => print_line(format_args!("namespace {namespace} was restored")),
+        Output::Table => print_line(format_args!("namespace {namespace} was undeleted")),
     }
     Ok(Outcome::Done)
 }

@@ -1,0 +1,24 @@
+//! `bristlecone quarantine`: lists and releases the entities that were stopped because a step failed.
+
+mod list;
+mod release;
+
+use super::Outcome;
+use super::cluster::client::Target;
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Command {
+    /// List quarantined workflows, schedules and standalone activities, with the reason for each.
+    List(Target),
+    /// Release a workflow from quarantine.
+    Release(release::Args),
+}
+
+pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
+    super::serve::block_on(async {
+        match command {
+            Command::List(target) => list::run(target).await,
+            Command::Release(args) => release::run(args).await,
+        }
+    })
+}
