@@ -7,12 +7,11 @@ use bristlecone_backup::agent::BackupAgent;
 use bristlecone_base::memory::{self, Priority};
 use bristlecone_base::node_health::{Clocks, Health};
 use bristlecone_base::traces::{self, Tracer};
-use bristlecone_engine::matching::Queues;
+use bristlecone_engine::matching::{Queues, WorkerRegistry};
+use bristlecone_engine::migration::MigrationScanner;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_engine::routing::router::Ask;
-use bristlecone_engine::routing::{
-    HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry,
-};
+use bristlecone_engine::routing::{HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient};
 use bristlecone_machine::input::Properties;
 use bristlecone_machine::reply;
 use bristlecone_proto::Message;
@@ -185,6 +184,8 @@ pub struct PeerService {
     pub visibility: Arc<VisibilityClient>,
     /// Lists what remains of a deleted namespace.
     pub namespace_data: Arc<NamespaceData>,
+    /// Serves the scans of migrations and exports.
+    pub migration_scanner: MigrationScanner,
     /// Lists workers, and records their shutdown.
     pub workers: Arc<WorkerRegistry>,
     /// Reports on this node, and controls its groups.
@@ -241,8 +242,8 @@ impl PeerService {
             request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
             request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
             request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,
-            request::Kind::ListMarks(list) => self.namespace_data.serve_marks(list).await,
-            request::Kind::ScanRuns(scan) => self.namespace_data.serve_scan(scan).await,
+            request::Kind::ListMarks(list) => self.migration_scanner.serve_marks(list).await,
+            request::Kind::ScanRuns(scan) => self.migration_scanner.serve_scan(scan).await,
             request::Kind::ListShardQueues(list) => self.namespace_data.serve_queues(list).await,
             request::Kind::ListNodeQueues(selection) => response::Kind::QueuePage(self.queues.list(selection)),
             request::Kind::Backup(call) => self.backup.serve(*call).await,

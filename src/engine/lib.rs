@@ -2,12 +2,13 @@
 //!
 //! # Layers
 //! Each module imports only from those before it: [`nexus`], [`metadata`], [`loader`], [`visibility`], [`matching`],
-//! [`shard`], [`routing`]. Where a lower one has to call a higher one, it defines a trait for that one to implement:
-//! [`matching::LocalShards`] and [`shard::ClusterClient`].
+//! [`shard`], [`routing`], [`migration`]. Where a lower one has to call a higher one, it defines a trait for that one
+//! to implement: [`matching::LocalShards`] and [`shard::ClusterClient`].
 
 pub mod loader;
 pub mod matching;
 pub mod metadata;
+pub mod migration;
 pub mod nexus;
 pub mod put_row;
 pub mod routing;

@@ -357,7 +357,7 @@ impl Export<'_> {
     }
 
     async fn obstacles(&self) -> Result<Vec<obstacles::Obstacle>> {
-        Ok(self.ctx.data.scan_runs(self.id, Part::Obstacles, &BTreeMap::new(), deadline()).await?.obstacles)
+        Ok(self.ctx.scanner.scan_runs(self.id, Part::Obstacles, &BTreeMap::new(), deadline()).await?.obstacles)
     }
 
     fn namespace(&self) -> Result<Namespace> {

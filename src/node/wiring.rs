@@ -18,11 +18,11 @@ use bristlecone_base::traces::Tracer;
 use bristlecone_control::doctor::{Diagnoser, Inspector};
 use bristlecone_control::node::{ClusterControl, NodeInfo, Sensors};
 use bristlecone_control::peer_service::PeerService;
-use bristlecone_engine::matching::Queues;
+use bristlecone_engine::matching::{Queues, WorkerRegistry};
 use bristlecone_engine::metadata::{META_GROUP, Meta, MetaActor, MetaView};
+use bristlecone_engine::migration::MigrationScanner;
 use bristlecone_engine::routing::{
-    HistoryClient, LocalStore, NamespaceData, Router, ShardSender, TaskDispatcher, VisibilityClient, WorkerRegistry,
-    WorkflowClient,
+    HistoryClient, LocalStore, NamespaceData, Router, ShardSender, TaskDispatcher, VisibilityClient, WorkflowClient,
 };
 use bristlecone_engine::shard::{ShardContext, Shards, TestClock};
 use bristlecone_raft::Groups;
@@ -113,6 +113,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         dispatcher: dispatcher.clone(),
         visibility: visibility.clone(),
         namespace_data: namespace_data.clone(),
+        migration_scanner: MigrationScanner::new(router.clone(), clients.store.clone()),
         workers: clients.workers.clone(),
         control: control.clone(),
         backup: backup.clone(),
@@ -126,6 +127,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         router: router.clone(),
         history: clients.history.clone(),
         data: namespace_data.clone(),
+        scanner: MigrationScanner::new(router.clone(), clients.store.clone()),
         visibility: visibility.clone(),
         dialer: env.temporal.clone(),
         clock: env.clock.clone(),
@@ -197,7 +199,7 @@ fn clients(config: &NodeConfig, env: &Env, base: &Foundation, meta: Meta, read_f
         env.tasks.clone(),
     );
     let visibility = Arc::new(VisibilityClient::new(router.clone(), store.clone(), memory.clone()));
-    let workers = Arc::new(WorkerRegistry::new(router.clone(), queues.clone(), memory.workers.clone()));
+    let workers = Arc::new(WorkerRegistry::new(meta.clone(), queues.clone(), memory.workers.clone()));
     let namespace_data = Arc::new(NamespaceData::new(router.clone(), store.clone(), queues.clone(), workers.clone()));
     let archive_locations = Arc::new(ArchiveLocations::new(
         config.archival.clone(),

@@ -59,7 +59,10 @@ const CRATES: [&str; 24] = [
 
 /// The modules of the two largest crates. Each may use only those before it.
 const LAYERS: [(&str, &[&str]); 2] = [
-    ("src/engine/", &["put_row", "nexus", "metadata", "loader", "visibility", "matching", "shard", "routing"]),
+    (
+        "src/engine/",
+        &["put_row", "nexus", "metadata", "loader", "visibility", "matching", "shard", "routing", "migration"],
+    ),
     ("src/api/", &["auth", "connection", "frontend", "grpc", "http", "console"]),
 ];
 

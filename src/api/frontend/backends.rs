@@ -10,9 +10,10 @@ use bristlecone_base::node_health::Health;
 use bristlecone_base::token::Tokens;
 use bristlecone_base::traces::Tracer;
 use bristlecone_control::node::NodeInfo;
+use bristlecone_engine::matching::WorkerRegistry;
 use bristlecone_engine::metadata::{Meta, MetaView};
 use bristlecone_engine::routing::{
-    self, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
+    self, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkflowClient,
 };
 use bristlecone_engine::shard::TestClock;
 use bristlecone_migrate::temporal::Dialer;

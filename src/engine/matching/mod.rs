@@ -27,6 +27,7 @@ mod polls;
 mod rendezvous;
 mod scaling;
 mod stop;
+mod workers;
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -55,6 +56,7 @@ pub use listing::{Listing, sum_of_loads};
 pub use local_shards::LocalShards;
 pub use nexus::{NexusTask, PendingNexusTask};
 pub use polls::{Delivered, Parked};
+pub use workers::WorkerRegistry;
 
 use bristlecone_base::in_flight::{InFlight, Operation};
 use bristlecone_base::memory::CacheShare;

@@ -30,7 +30,7 @@ pub(super) fn no_owner(slot: impl Display) -> Rejection {
 }
 
 /// Returns `UNAVAILABLE` for a response from a shard's leader that is of the wrong kind for the request.
-pub(super) fn unexpected_response(group_id: u64) -> Rejection {
+pub(crate) fn unexpected_response(group_id: u64) -> Rejection {
     unavailable(&format!("the leader of shard {group_id} sent an unexpected response; retry"))
 }
 

@@ -28,7 +28,7 @@ use crate::metadata::{MetaView, slots};
 use crate::shard::Shard;
 
 /// Divides `wanted` at the boundaries of the shards in the map.
-pub(super) fn divide(view: &MetaView, wanted: Range<Slot>) -> Vec<Range<Slot>> {
+pub(crate) fn divide(view: &MetaView, wanted: Range<Slot>) -> Vec<Range<Slot>> {
     let firsts = view.shards().map(|shard| slots::of_shard(shard).start);
     let mut cuts: Vec<Slot> = firsts.filter(|slot| wanted.contains(slot)).chain([wanted.start, wanted.end]).collect();
     cuts.sort_unstable();
@@ -41,7 +41,7 @@ pub(super) fn divide(view: &MetaView, wanted: Range<Slot>) -> Vec<Range<Slot>> {
 ///
 /// # Errors
 /// The first error of `ask` or `take`, or `UNAVAILABLE` if a response names other slots than it was asked for.
-pub(super) async fn fan_out<T, F: Future<Output = Result<(Option<SlotRange>, T)>>>(
+pub(crate) async fn fan_out<T, F: Future<Output = Result<(Option<SlotRange>, T)>>>(
     parts: Vec<Range<Slot>>,
     concurrency: usize,
     ask: impl Fn(Range<Slot>) -> F,
@@ -79,7 +79,7 @@ impl Router {
     ///
     /// # Errors
     /// `UNAVAILABLE` if the map has no such group.
-    pub(super) fn owner_of(&self, slot: Slot) -> Result<u64> {
+    pub(crate) fn owner_of(&self, slot: Slot) -> Result<u64> {
         self.meta().shard_of(slot).map(|shard| shard.group_id).ok_or_else(|| no_owner(slot))
     }
 
@@ -88,7 +88,7 @@ impl Router {
     ///
     /// # Errors
     /// Returns the response that redirects the caller if this node does not lead that shard.
-    pub(super) async fn confirm_leader(
+    pub(crate) async fn confirm_leader(
         &self,
         group_id: u64,
         first: Option<Slot>,
@@ -111,7 +111,7 @@ impl Router {
 ///
 /// # Errors
 /// Fails if the store cannot be read.
-pub(super) fn owned_slots(
+pub(crate) fn owned_slots(
     view: &dyn Read,
     group_id: u64,
     asked: Option<Range<Slot>>,

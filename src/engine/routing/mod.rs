@@ -8,9 +8,7 @@
 //! | [`WorkflowClient`] | Updates and resets, which also read history |
 //! | [`TaskDispatcher`] | Polls, task responses and query results |
 //! | [`VisibilityClient`] | Visibility queries and audits across all shards |
-//! | [`NamespaceData`] | Fences and scans for namespace deletion, and lists task queues and marks |
-//! | [`RunImport`] | Imports a run in chunks |
-//! | [`WorkerRegistry`] | Worker heartbeats and shutdowns |
+//! | [`NamespaceData`] | Fences and scans for namespace deletion, and lists task queues |
 //! | [`ShardSender`] | Outbox deliveries on behalf of shards |
 //!
 //! # Contract
@@ -19,10 +17,8 @@
 
 mod dispatcher;
 pub mod errors;
-mod fan_out;
+pub(crate) mod fan_out;
 mod history;
-mod import;
-mod marks;
 mod metrics;
 mod namespace_data;
 mod nexus;
@@ -30,12 +26,10 @@ mod principal;
 mod requests;
 mod reset;
 pub mod router;
-mod run_scan;
 mod shard_sender;
 mod store;
 mod task_queues;
 mod visibility;
-mod workers;
 mod workflows;
 
 use bristlecone_proto::entity::Rejection;
@@ -44,16 +38,13 @@ use bristlecone_storage::runtime::Entropy;
 pub use dispatcher::TaskDispatcher;
 pub use errors::{deadline_exceeded, overloaded};
 pub use history::HistoryClient;
-pub use import::{RunImport, into_batches};
 pub use namespace_data::NamespaceData;
 pub use principal::on_behalf_of;
 pub use requests::EntityRequest;
 pub use router::Router;
-pub use run_scan::{BATCH_JOB_TYPE, RUNS_PER_SLOT};
 pub use shard_sender::ShardSender;
 pub use store::LocalStore;
 pub use visibility::VisibilityClient;
-pub use workers::WorkerRegistry;
 pub use workflows::WorkflowClient;
 
 /// The result of a routed call.

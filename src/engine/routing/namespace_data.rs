@@ -16,9 +16,9 @@ use tokio::time::Instant;
 use super::errors::{unavailable, unexpected_response};
 use super::fan_out::{divide, fan_out, owned_slots};
 use super::task_queues::LISTS_MAX;
-use super::{LocalStore, Result, Router, WorkerRegistry};
+use super::{LocalStore, Result, Router};
 use crate::loader;
-use crate::matching::Queues;
+use crate::matching::{Queues, WorkerRegistry};
 use crate::metadata::slots;
 
 /// How long a fence waits for its shard. This is long enough for a failover.

@@ -249,7 +249,7 @@ impl Router {
     ///
     /// # Errors
     /// Returns the leader's error, `UNAVAILABLE` if no leader responds within two seconds, or `DEADLINE_EXCEEDED`.
-    pub(super) async fn ask_leader<M: Clone, F: Future<Output = response::Kind>>(
+    pub(crate) async fn ask_leader<M: Clone, F: Future<Output = response::Kind>>(
         &self,
         group_id: u64,
         message: M,
@@ -290,7 +290,7 @@ impl Router {
     }
 
     /// Builds the response that redirects a caller to the shard's leader, if this node knows it.
-    pub(super) fn not_leader(&self, group_id: u64) -> response::Kind {
+    pub(crate) fn not_leader(&self, group_id: u64) -> response::Kind {
         let local = self.inner.shards.get(group_id);
         let leader = local.and_then(|local| local.group.leadership().borrow().leader);
         // A node that failed to confirm its leadership must not redirect the caller to itself.

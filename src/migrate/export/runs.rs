@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_engine::routing::RUNS_PER_SLOT;
+use bristlecone_engine::migration::RUNS_PER_SLOT;
 use bristlecone_machine::reply::code;
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::entity::EntityId;
@@ -62,7 +62,7 @@ impl Export<'_> {
     /// Copies the next few closed runs of each slot. Returns whether there were at most `few`, and no slot has more.
     pub(super) async fn copy_closed_runs(&self, few: usize) -> Result<bool> {
         let cursors = self.state.lock().closed.clone();
-        let runs = self.ctx.data.scan_runs(self.id, Part::Closed, &cursors, deadline()).await?.runs;
+        let runs = self.ctx.scanner.scan_runs(self.id, Part::Closed, &cursors, deadline()).await?.runs;
         let mut slots = runs.chunk_by(|run, next| run.slot == next.slot);
         let is_caught_up = runs.len() <= few && slots.all(|of_slot| of_slot.len() < RUNS_PER_SLOT);
         self.copy_all(runs, Part::Closed).await?;
@@ -75,7 +75,8 @@ impl Export<'_> {
         for is_schedule in [false, true] {
             let mut cursors: BTreeMap<u32, Cursor> = BTreeMap::new();
             loop {
-                let scan = || async { Ok(self.ctx.data.scan_runs(self.id, Part::Open, &cursors, deadline()).await?) };
+                let scan =
+                    || async { Ok(self.ctx.scanner.scan_runs(self.id, Part::Open, &cursors, deadline()).await?) };
                 let mut runs = self.retry(scan).await?.runs;
                 if runs.is_empty() {
                     break;

@@ -90,7 +90,7 @@ impl Session<'_> {
         self.delays.lock().retain(|_, delay| !is_urgent && delay.until > Instant::now());
         let (mut pass, mut after) = (Pass::default(), String::new());
         loop {
-            let page = self.ctx.data.marks(&self.id, &after, PAGE_SIZE, COUNT_MAX, call_deadline()).await?;
+            let page = self.ctx.scanner.marks(&self.id, &after, PAGE_SIZE, COUNT_MAX, call_deadline()).await?;
             self.board.lock().progress.backlog = page.count;
             let Some(last) = page.items.last() else { break };
             after.clone_from(&last.encoded_id);

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{Meta, MetaView};
+use bristlecone_engine::migration::MigrationScanner;
 use bristlecone_engine::routing::{HistoryClient, NamespaceData, Router, VisibilityClient};
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
@@ -64,8 +65,10 @@ pub struct Context {
     pub router: Router,
     /// Reads the copies' histories.
     pub history: HistoryClient,
-    /// Lists marks, and fences shards.
+    /// Fences shards, and checks whether a namespace is empty.
     pub data: Arc<NamespaceData>,
+    /// Lists dirty markers, and the runs of an export.
+    pub scanner: MigrationScanner,
     /// Lists the copies.
     pub visibility: Arc<VisibilityClient>,
     /// Connects to Temporal.

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::ops::ControlFlow;
 
 use bristlecone_engine::loader::{self, LoadError};
-use bristlecone_engine::routing::BATCH_JOB_TYPE;
+use bristlecone_engine::migration::BATCH_JOB_TYPE;
 use bristlecone_machine::Run;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::{EntityId, ImportSchedule, RunState, import};

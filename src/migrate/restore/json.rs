@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_base::proto_json;
-use bristlecone_engine::routing::into_batches;
+use bristlecone_engine::migration::into_batches;
 use bristlecone_machine::camel;
 use bristlecone_proto::Name;
 use bristlecone_proto::entity::RunState;

@@ -19,7 +19,7 @@ use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_storage::planted;
 use tokio::time::Instant;
 
-use super::{Result, Router};
+use crate::routing::{Result, Router};
 
 /// A chunk is full at either size. A larger batch is a chunk of its own.
 const CHUNK_BYTES: usize = 512 << 10;

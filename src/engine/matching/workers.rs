@@ -6,6 +6,7 @@ use std::time::Duration;
 use bristlecone_base::members::ask_members;
 use bristlecone_base::memory::{self, Account, Charge, Priority, Tenant, weigh};
 use bristlecone_machine::reply;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, TaskKind, WorkerShutdown, request, response};
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
@@ -16,8 +17,8 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Result, Router};
-use crate::matching::Queues;
+use super::Queues;
+use crate::metadata::Meta;
 
 /// Maximum memory for one heartbeat, in bytes. A heartbeat from an SDK takes a few thousand bytes.
 const HEARTBEAT_BYTES_MAX: usize = 256 << 10;
@@ -31,7 +32,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Stores this node's worker heartbeats within a memory account, and collects those of the other nodes.
 #[derive(Debug)]
 pub struct WorkerRegistry {
-    router: Router,
+    meta: Meta,
     queues: Queues,
     account: Account,
     known: Mutex<Heartbeats>,
@@ -48,8 +49,8 @@ struct Heartbeats {
 
 impl WorkerRegistry {
     /// Creates an empty registry that charges its heartbeats to `account`.
-    pub fn new(router: Router, queues: Queues, account: Account) -> Self {
-        Self { router, queues, account, known: Mutex::default() }
+    pub fn new(meta: Meta, queues: Queues, account: Account) -> Self {
+        Self { meta, queues, account, known: Mutex::default() }
     }
 
     /// Stores heartbeats on this node.
@@ -57,7 +58,7 @@ impl WorkerRegistry {
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if a heartbeat is too large or the namespace has used up its share of memory. The
     /// heartbeats before the failing one are kept.
-    pub fn record_heartbeats(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
+    pub fn record_heartbeats(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) -> Result<(), Rejection> {
         let now = Instant::now();
         let Heartbeats { workers, swept_at } = &mut *self.known.lock();
         if swept_at.is_none_or(|at| now.duration_since(at) >= SWEEP_INTERVAL) {
@@ -84,7 +85,7 @@ impl WorkerRegistry {
     }
 
     /// Returns copies of a namespace's heartbeats on this node, charged to the current call.
-    fn local_heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
+    fn local_heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>, Rejection> {
         memory::hold(self.account.held(Tenant::of(namespace_id)).0)?;
         let now = Instant::now();
         let known = self.known.lock();
@@ -99,11 +100,11 @@ impl WorkerRegistry {
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if a node has no memory for the list.
-    pub async fn heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
+    pub async fn heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>, Rejection> {
         let others = self.other_members().into_iter().map(|node| {
             let list = ListWorkersRequest { namespace_id: namespace_id.to_string() };
             let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::ListWorkers(list)) };
-            self.router.peers().call(node, request, PEER_TIMEOUT)
+            self.queues.inner.peers.call(node, request, PEER_TIMEOUT)
         });
         let mut latest: HashMap<String, WorkerHeartbeat> = HashMap::new();
         let mut responses: FuturesUnordered<_> = others.collect();
@@ -147,7 +148,7 @@ impl WorkerRegistry {
         let others = ask_members(self.other_members(), |node| {
             let request =
                 Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::WorkerShutdown(shut.clone())) };
-            self.router.peers().call(node, request, PEER_TIMEOUT).map(|response| response.ok().map(drop))
+            self.queues.inner.peers.call(node, request, PEER_TIMEOUT).map(|response| response.ok().map(drop))
         });
         self.serve_worker_shutdown(&shut);
         // On a node that does not respond, the polls simply expire.
@@ -190,7 +191,7 @@ impl WorkerRegistry {
 
     /// Returns the ids of all members except this node.
     fn other_members(&self) -> Vec<u64> {
-        let me = self.router.node_id();
-        self.router.meta().present_nodes().filter(|node| *node != me).collect()
+        let me = self.queues.inner.me;
+        self.meta.view().present_nodes().filter(|node| *node != me).collect()
     }
 }

@@ -23,11 +23,12 @@ use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPE
 use bristlecone_storage::state::{Direction, Error, Read};
 use tokio::time::Instant;
 
-use super::errors::unexpected_response;
-use super::fan_out::{divide, fan_out, owned_slots};
-use super::{NamespaceData, Result};
+use super::MigrationScanner;
 use crate::loader::{self, LoadError};
 use crate::metadata::slots;
+use crate::routing::Result;
+use crate::routing::errors::unexpected_response;
+use crate::routing::fan_out::{divide, fan_out, owned_slots};
 
 /// The most runs of one slot that a scan returns.
 pub const RUNS_PER_SLOT: usize = 8;
@@ -47,7 +48,7 @@ struct Scan<'a> {
     namespace_id: &'a str,
 }
 
-impl NamespaceData {
+impl MigrationScanner {
     /// Returns the next runs of all slots after their `cursors`, or the obstacles to an export. Each shard is read
     /// after a read barrier.
     ///

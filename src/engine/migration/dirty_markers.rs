@@ -10,15 +10,16 @@ use bristlecone_storage::state::keys::{self, Id, Key, Slot, slot_of};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use tokio::time::Instant;
 
-use super::errors::unexpected_response;
-use super::fan_out::{divide, fan_out, owned_slots};
-use super::{NamespaceData, Result};
+use super::MigrationScanner;
 use crate::metadata::slots;
+use crate::routing::Result;
+use crate::routing::errors::unexpected_response;
+use crate::routing::fan_out::{divide, fan_out, owned_slots};
 
 /// A shard lists no further marks once those of its page have this size.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-impl NamespaceData {
+impl MigrationScanner {
     /// Returns up to `limit` marks that follow the one of the entity `after`, or the first ones if that is empty. They
     /// are in the order of their slots, and then of their ids. The page's `count` is the number of all that follow, or
     /// at least `count_max` if there are more.
