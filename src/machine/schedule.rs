@@ -60,6 +60,7 @@ pub use describe::visibility_record;
 pub use describe::{LIST_INFO, WORKFLOW_TYPE};
 pub(crate) use describe::{describe, visibility_record_charged};
 pub(crate) use import::import;
+pub use overlap::automatic_starts_max;
 pub use parse::complete_ranges;
 pub use spec::{ActionTime, Search, Spec};
 pub(crate) use time_skipping::offset as time_offset;

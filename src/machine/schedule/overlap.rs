@@ -4,6 +4,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::record::ScheduleBuffered;
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy as Policy;
+use bristlecone_proto::temporal::api::schedule::v1::{ScheduleInfo, ScheduleState};
 
 /// The decisions for all buffered actions.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -20,6 +21,28 @@ pub(super) struct Plan {
     pub cancel: bool,
     /// Whether to terminate the running workflows.
     pub terminate: bool,
+}
+
+/// Returns the most workflows that a schedule may start for automatic actions that are all due at once, as in a
+/// backfill. `info` gives its running workflows and buffered actions.
+///
+/// The result is 0 while the schedule is paused, and `usize::MAX` if it has no limit on its actions. Otherwise it is
+/// the lower of the remaining actions and the number that the overlap policy starts.
+pub fn automatic_starts_max(policy: Policy, state: &ScheduleState, info: &ScheduleInfo) -> usize {
+    let if_idle = usize::from(info.running_workflows.is_empty());
+    let by_policy = match policy {
+        Policy::AllowAll | Policy::BufferAll => usize::MAX,
+        Policy::Unspecified | Policy::Skip => if_idle,
+        Policy::BufferOne | Policy::CancelOther | Policy::TerminateOther if info.buffer_size > 0 => 0,
+        Policy::BufferOne => if_idle + 1,
+        // Each action replaces the one before it, so only the last one starts.
+        Policy::CancelOther | Policy::TerminateOther => 1,
+    };
+    match state {
+        ScheduleState { paused: true, .. } => 0,
+        ScheduleState { limited_actions: false, .. } => usize::MAX,
+        ScheduleState { remaining_actions, .. } => by_policy.min(usize::try_from(*remaining_actions).unwrap_or(0)),
+    }
 }
 
 /// Returns the action's own overlap policy or, if it has none, the schedule's current one.
@@ -122,6 +145,44 @@ mod tests {
         assert_eq!(outcome(&[CancelOther; 3], false), of(&[], Some(2), &[], 0));
         assert_eq!(outcome(&[CancelOther; 2], true), of(&[], None, &[0, 1], 0));
         assert_eq!(outcome(&[AllowAll, Skip, AllowAll], true), of(&[0, 2], None, &[], 1));
+    }
+
+    /// Returns how many of five actions that are due at once start, if each workflow closes before the next plan.
+    fn starts(policy: Policy, mut is_running: bool) -> usize {
+        let (mut waiting, mut starts) = (buffered(&[policy; 5]), 0);
+        while !waiting.is_empty() {
+            let plan = plan(&waiting, is_running, policy);
+            starts += plan.overlapping.len() + usize::from(plan.exclusive.is_some());
+            (waiting, is_running) = (plan.kept, false);
+        }
+        starts
+    }
+
+    #[test]
+    fn the_most_automatic_starts_are_those_of_the_plan() {
+        use Policy::*;
+        let state = ScheduleState { limited_actions: true, remaining_actions: 5, ..ScheduleState::default() };
+        for policy in [Unspecified, Skip, BufferOne, BufferAll, CancelOther, TerminateOther, AllowAll] {
+            for is_running in [false, true] {
+                let running_workflows = Vec::from_iter(is_running.then(Default::default));
+                let info = ScheduleInfo { running_workflows, ..ScheduleInfo::default() };
+                let most = automatic_starts_max(policy, &state, &info);
+                assert_eq!(most, starts(policy, is_running), "{policy:?}, running: {is_running}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_pause_the_action_limit_and_a_full_buffer_bound_automatic_starts() {
+        let most = |policy, state: &ScheduleState, buffer_size| {
+            automatic_starts_max(policy, state, &ScheduleInfo { buffer_size, ..ScheduleInfo::default() })
+        };
+        let limited = ScheduleState { limited_actions: true, remaining_actions: 1, ..ScheduleState::default() };
+        assert_eq!(most(Policy::BufferOne, &limited, 0), 1);
+        assert_eq!(most(Policy::BufferOne, &limited, 1), 0);
+        assert_eq!(most(Policy::AllowAll, &ScheduleState { remaining_actions: -1, ..limited.clone() }, 0), 0);
+        assert_eq!(most(Policy::AllowAll, &ScheduleState { paused: true, ..limited }, 0), 0);
+        assert_eq!(most(Policy::Skip, &ScheduleState::default(), 0), usize::MAX);
     }
 
     #[test]

@@ -8,11 +8,11 @@
 //! Jitter is added only after that backfill. Otherwise Temporal would take a time twice if it is due before the
 //! creation, but delayed until after it.
 
+use bristlecone_machine::schedule::automatic_starts_max;
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::{Schedule, ScheduleBuffered, ScheduleHead};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
-use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy as Overlap;
 use bristlecone_proto::temporal::api::schedule::v1::{
     self as schedule, BackfillRequest, SchedulePatch, ScheduleSpec, ScheduleState, TriggerImmediatelyRequest,
 };
@@ -36,7 +36,8 @@ impl Export<'_> {
         let needs_update = state.limited_actions || jitter(definition) > 0;
         let notes = if needs_update { UNFINISHED.to_owned() } else { state.notes.clone() };
         // Temporal runs a backfill whatever the schedule's state, and does not count it against the limit.
-        let (allowed, mut automatic) = (automatic_actions_max(definition, &state), 0);
+        let policy = definition.policies.unwrap_or_default().overlap_policy();
+        let (allowed, mut automatic) = (automatic_starts_max(policy, &state, &schedule::ScheduleInfo::default()), 0);
         let mut buffered = head.buffered.clone();
         buffered.retain(|it| {
             automatic += usize::from(!it.manual);
@@ -204,18 +205,6 @@ impl Export<'_> {
     fn request_id(&self, id: &str, step: &str) -> String {
         let seed = format!("{}/{id}/{step}", self.rename.to_id);
         uuid::Builder::from_random_bytes(xxh3_128(seed.as_bytes()).to_be_bytes()).into_uuid().to_string()
-    }
-}
-
-/// Returns how many actions that are not manual can start if they are all due at once.
-fn automatic_actions_max(definition: &Schedule, state: &ScheduleState) -> usize {
-    let remaining = usize::try_from(state.remaining_actions).unwrap_or(0);
-    match definition.policies.unwrap_or_default().overlap_policy() {
-        _ if state.paused => 0,
-        _ if !state.limited_actions => usize::MAX,
-        Overlap::AllowAll | Overlap::BufferAll => remaining,
-        Overlap::BufferOne => remaining.min(2),
-        Overlap::Unspecified | Overlap::Skip | Overlap::CancelOther | Overlap::TerminateOther => remaining.min(1),
     }
 }
 

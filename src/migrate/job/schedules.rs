@@ -10,13 +10,13 @@
 
 use std::collections::BTreeSet;
 
+use bristlecone_machine::schedule::automatic_starts_max;
 use bristlecone_machine::time::{NANOS_PER_MS, duration, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportSchedule};
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::Done;
 use bristlecone_proto::node::migration_change::Kind;
-use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy as Overlap;
 use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, SchedulePatch, ScheduleState};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeScheduleResponse, ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,
@@ -161,7 +161,7 @@ impl Session<'_> {
                     continue;
                 }
                 // Temporal does not count a backfill towards the limit.
-                let (count, end) = affordable(&source, id, &description, missed).await?;
+                let (count, end) = limit_backfill(&source, id, &description, missed).await?;
                 state.remaining_actions -= i64::try_from(count).unwrap_or(0);
                 state.notes = notes(BACKFILLING, [first, end], jitter, former);
                 self.update(&source, id, description, state, None).await?;
@@ -327,21 +327,15 @@ fn jitter(description: &DescribeScheduleResponse) -> i64 {
 
 /// Returns how many runs a backfill of a range may start within the schedule's remaining actions, and where it must end
 /// for that.
-async fn affordable(
+async fn limit_backfill(
     source: &Source,
     schedule_id: &str,
     description: &DescribeScheduleResponse,
     [first, last]: [UnixNanos; 2],
 ) -> Result<(usize, UnixNanos)> {
-    let (schedule, info) = (description.schedule.clone().unwrap_or_default(), description.info.clone());
-    let (is_running, waiting) = info.map_or((false, 0), |it| (!it.running_workflows.is_empty(), it.buffer_size));
-    let starts_max = match schedule.policies.unwrap_or_default().overlap_policy() {
-        Overlap::AllowAll | Overlap::BufferAll => i64::MAX,
-        Overlap::Unspecified | Overlap::Skip => i64::from(!is_running),
-        Overlap::BufferOne | Overlap::CancelOther | Overlap::TerminateOther => i64::from(waiting == 0),
-    };
-    let count = usize::try_from(starts_max.min(state_of(description).remaining_actions)).unwrap_or(0);
-    let count = count.min(MATCHING_TIMES_MAX - 1);
+    let policy = description.schedule.as_ref().and_then(|it| it.policies).unwrap_or_default().overlap_policy();
+    let info = description.info.clone().unwrap_or_default();
+    let count = automatic_starts_max(policy, &state_of(description), &info).min(MATCHING_TIMES_MAX - 1);
     if first > last || count == 0 {
         return Ok((0, first - NANOS_PER_MS));
     }
