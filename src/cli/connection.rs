@@ -10,7 +10,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
-use bristlecone_base::tls::client::{ApiKey, ClientTls, Connector, Trust};
+use bristlecone_base::tls::client::{ApiKey, ClientTls, Connector, Flags, Trust};
 use bristlecone_base::tls::pem::{self, Pem};
 use bristlecone_base::tls::reload::Files;
 use bristlecone_base::tls::{Purpose, unix_now};
@@ -151,7 +151,8 @@ impl ConnectionFlags {
         let api_key = self.given_api_key()?.or(profile.api_key).filter(|key| !key.is_empty());
         let connector = Connector {
             tls: self.client_tls(profile.tls, api_key.is_some())?,
-            api_key: api_key.as_deref().map(ApiKey::new).transpose()?.unwrap_or_default(),
+            api_key: api_key.as_deref().map(|key| ApiKey::new(key, Flags::Cluster)).transpose()?.unwrap_or_default(),
+            flags: Flags::Cluster,
         };
         Ok(Connection { addresses, namespace: profile.namespace, connector })
     }
@@ -200,7 +201,7 @@ impl ConnectionFlags {
             (None, None) => None,
             _ => bail!("a client certificate needs both --tls-cert-path and --tls-key-path, or their -data variants"),
         };
-        ClientTls::new(trust, identity, server_name.as_deref()).map(Some)
+        ClientTls::new(trust, identity, server_name.as_deref(), Flags::Cluster).map(Some)
     }
 }
 

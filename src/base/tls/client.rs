@@ -3,6 +3,7 @@
 //! gRPC libraries reduce every failed handshake to "transport error". [`Connector::check`] therefore makes a connection
 //! of its own, and explains what is wrong with it.
 
+use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +45,18 @@ pub struct Connector {
     pub tls: Option<ClientTls>,
     /// Sent with every call.
     pub api_key: ApiKey,
+    /// The flags that error messages recommend.
+    pub flags: Flags,
+}
+
+/// The command-line flags that configure a connection. `Display` writes their common prefix.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Flags {
+    /// `--tls`, `--api-key` and so on, for a connection to a Bristlecone cluster.
+    #[default]
+    Cluster,
+    /// `--temporal-tls`, `--temporal-api-key` and so on, for a connection to Temporal.
+    Temporal,
 }
 
 /// The TLS settings of a client.
@@ -107,17 +120,17 @@ impl Connector {
     /// Says whether the server is unreachable, or what does not match.
     pub async fn check(&self, address: &str) -> Result<(), ConnectError> {
         let uri = parse_address("http", address).map_err(|error| ConnectError::Mismatch(error.to_string()))?;
-        let mut stream = self.open(&uri).await?;
+        let (mut stream, flags) = (self.open(&uri).await?, self.flags);
         // In TLS 1.3, a client learns only from its first read that its certificate was rejected. That read explains
         // more than a failed write does.
         drop(stream.write_all(HTTP2_PREFACE).await);
         drop(stream.flush().await);
         match timeout(HANDSHAKE_TIMEOUT, stream.read_u8()).await.map_err(|_| silent())? {
-            Ok(ALERT_RECORD) if self.tls.is_none() => Err(ConnectError::Mismatch(
-                "the server requires TLS; pass --tls, and --tls-ca-path if its CA is private".to_string(),
-            )),
+            Ok(ALERT_RECORD) if self.tls.is_none() => Err(ConnectError::Mismatch(format!(
+                "the server requires TLS; pass {flags}tls, and {flags}tls-ca-path if its CA is private"
+            ))),
             Ok(_) => Ok(()),
-            Err(error) => Err(explain(&error)),
+            Err(error) => Err(explain(&error, flags)),
         }
     }
 
@@ -128,11 +141,14 @@ impl Connector {
         let _ = tcp.set_nodelay(true);
         let Some(ClientTls { config, server_name }) = &self.tls else { return Ok(Box::new(tcp)) };
         let name = server_name.clone().or_else(|| ServerName::try_from(host.to_string()).ok()).ok_or_else(|| {
-            ConnectError::Mismatch(format!("{host:?} cannot be a name in a certificate; pass --tls-server-name"))
+            ConnectError::Mismatch(format!(
+                "{host:?} cannot be a name in a certificate; pass {}tls-server-name",
+                self.flags
+            ))
         })?;
         let handshake = TlsConnector::from(Arc::clone(config)).connect(name, tcp);
         let stream = timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| silent())?;
-        Ok(Box::new(stream.map_err(|error| explain(&error))?))
+        Ok(Box::new(stream.map_err(|error| explain(&error, self.flags))?))
     }
 }
 
@@ -141,12 +157,17 @@ impl ClientTls {
     ///
     /// # Errors
     /// The server name is invalid.
-    pub fn new(trust: Trust, identity: Option<CertifiedKey>, server_name: Option<&str>) -> anyhow::Result<Self> {
+    pub fn new(
+        trust: Trust,
+        identity: Option<CertifiedKey>,
+        server_name: Option<&str>,
+        flags: Flags,
+    ) -> anyhow::Result<Self> {
         let mut config = client_config(trust, identity)?;
         config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
         let parse = |name: &str| {
             ServerName::try_from(name.to_string())
-                .with_context(|| format!("--tls-server-name {name:?} is neither a host name nor an IP address"))
+                .with_context(|| format!("{flags}tls-server-name {name:?} is neither a host name nor an IP address"))
         };
         Ok(Self { config: Arc::new(config), server_name: server_name.map(parse).transpose()? })
     }
@@ -157,12 +178,22 @@ impl ApiKey {
     ///
     /// # Errors
     /// The key cannot be sent in a header.
-    pub fn new(key: &str) -> anyhow::Result<Self> {
+    pub fn new(key: &str, flags: Flags) -> anyhow::Result<Self> {
         // A key that was read from a file often ends with a line break.
         let header = format!("Bearer {}", key.trim()).parse::<AsciiMetadataValue>();
-        let mut header = header.map_err(|_| anyhow!("--api-key contains invalid characters; pass exactly one key"))?;
+        let mut header =
+            header.map_err(|_| anyhow!("{flags}api-key contains invalid characters; pass exactly one key"))?;
         header.set_sensitive(true);
         Ok(Self(Some(header)))
+    }
+}
+
+impl fmt::Display for Flags {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Cluster => "--",
+            Self::Temporal => "--temporal-",
+        })
     }
 }
 
@@ -219,19 +250,26 @@ fn silent() -> ConnectError {
     ConnectError::Unreachable(format!("connected, but timed out after {HANDSHAKE_TIMEOUT:?} without a response"))
 }
 
-fn explain(error: &io::Error) -> ConnectError {
+fn explain(error: &io::Error, flags: Flags) -> ConnectError {
     let Some(error) = rustls_error(error) else {
         return ConnectError::Unreachable(format!(
             "the server closed the connection ({error}); check that this is its API port, and whether it uses TLS"
         ));
     };
     ConnectError::Mismatch(match error {
-        rustls::Error::InvalidMessage(_) => "the server does not use TLS on this port; pass --tls=false or set \
-                                             TEMPORAL_TLS=false (an API key or any other TLS setting turns TLS on)"
-            .to_string(),
-        rustls::Error::InvalidCertificate(problem) => explain_certificate(problem),
+        rustls::Error::InvalidMessage(_) => {
+            let variable = match flags {
+                Flags::Cluster => " or set TEMPORAL_TLS=false",
+                Flags::Temporal => "",
+            };
+            format!(
+                "the server does not use TLS on this port; pass {flags}tls=false{variable} (an API key or any other \
+                 TLS setting turns TLS on)"
+            )
+        }
+        rustls::Error::InvalidCertificate(problem) => explain_certificate(problem, flags),
         rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => {
-            "the server requires a client certificate; pass --tls-cert-path and --tls-key-path".to_string()
+            format!("the server requires a client certificate; pass {flags}tls-cert-path and {flags}tls-key-path")
         }
         rustls::Error::AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError) => {
             "the server does not trust the CA of the client certificate; use a certificate from one of its client CAs, \
@@ -242,14 +280,16 @@ fn explain(error: &io::Error) -> ConnectError {
     })
 }
 
-fn explain_certificate(problem: &CertificateError) -> String {
+fn explain_certificate(problem: &CertificateError, flags: Flags) -> String {
     match problem {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "the server's certificate is from an unknown CA; pass that CA's certificate with --tls-ca-path".to_string()
+            format!(
+                "the server's certificate is from an unknown CA; pass that CA's certificate with {flags}tls-ca-path"
+            )
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => format!(
             "the server's name does not match: {problem}; connect by a name in the certificate, or pass one with \
-             --tls-server-name"
+             {flags}tls-server-name"
         ),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "the server's certificate has expired; renew it, or check this machine's clock".to_string()
@@ -294,5 +334,19 @@ impl ServerCertVerifier for AnyServer {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_names_the_flags_of_the_connection() {
+        let plaintext = io::Error::other(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType));
+        let advice = |flags| explain(&plaintext, flags).to_string();
+        assert!(advice(Flags::Cluster).contains("pass --tls=false or set TEMPORAL_TLS=false ("));
+        assert!(advice(Flags::Temporal).contains("pass --temporal-tls=false ("));
+        assert!(ApiKey::new("a\nb", Flags::Temporal).unwrap_err().to_string().starts_with("--temporal-api-key "));
     }
 }

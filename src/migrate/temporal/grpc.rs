@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
-use bristlecone_base::tls::client::{ApiChannel, ApiKey, ClientTls, Connector, Trust};
+use bristlecone_base::tls::client::{ApiChannel, ApiKey, ClientTls, Connector, Flags, Trust};
 use bristlecone_base::tls::pem::{self, Pem};
 use bristlecone_base::tls::{Purpose, unix_now};
 use bristlecone_proto::grpc::RawCodec;
@@ -39,7 +39,7 @@ struct Connection {
 
 impl Dialer for SystemDialer {
     fn dial(&self, endpoint: &TemporalEndpoint) -> Result<Arc<dyn Temporal>, Status> {
-        let invalid = |error: anyhow::Error| Status::invalid_argument(flags_for_temporal(&format!("{error:#}")));
+        let invalid = |error: anyhow::Error| Status::invalid_argument(format!("{error:#}"));
         let connector = connector(endpoint).map_err(invalid)?;
         let channel = Mutex::new((connector.channel(&endpoint.address, None).map_err(invalid)?, Instant::now()));
         Ok(Arc::new(Connection { address: endpoint.address.clone(), connector, channel }))
@@ -51,7 +51,7 @@ impl Dialer for SystemDialer {
 /// # Errors
 /// Says whether it is unreachable, or which flag to change.
 pub async fn check_connection(endpoint: &TemporalEndpoint) -> Result<(), String> {
-    let connector = connector(endpoint).map_err(|error| flags_for_temporal(&format!("{error:#}")))?;
+    let connector = connector(endpoint).map_err(|error| format!("{error:#}"))?;
     connector.check(&endpoint.address).await.map_err(|error| unreachable(&endpoint.address, &error))
 }
 
@@ -105,32 +105,29 @@ impl Connection {
 }
 
 fn connector(endpoint: &TemporalEndpoint) -> anyhow::Result<Connector> {
-    let api_key = if endpoint.api_key.is_empty() { ApiKey::default() } else { ApiKey::new(&endpoint.api_key)? };
+    let flags = Flags::Temporal;
+    let api_key = if endpoint.api_key.is_empty() { ApiKey::default() } else { ApiKey::new(&endpoint.api_key, flags)? };
     if !endpoint.tls {
-        return Ok(Connector { tls: None, api_key });
+        return Ok(Connector { tls: None, api_key, flags });
     }
     let trust = match endpoint.tls_ca.as_str() {
         "" => Trust::System,
-        ca => Trust::Only(Pem::new("--tls-ca-path", ca).authorities(unix_now())?),
+        ca => Trust::Only(Pem::new("--temporal-tls-ca-path", ca).authorities(unix_now())?),
     };
     let identity = match (endpoint.tls_cert.as_str(), endpoint.tls_key.as_str()) {
         ("", "") => None,
-        ("", _) | (_, "") => bail!("a client certificate needs both --tls-cert-path and --tls-key-path"),
+        ("", _) | (_, "") => {
+            bail!("a client certificate needs both --temporal-tls-cert-path and --temporal-tls-key-path")
+        }
         (cert, key) => {
-            let (cert, key) = (Pem::new("--tls-cert-path", cert), Pem::new("--tls-key-path", key));
+            let (cert, key) = (Pem::new("--temporal-tls-cert-path", cert), Pem::new("--temporal-tls-key-path", key));
             Some(pem::certified_key(&cert, &key, Purpose::Client, unix_now())?)
         }
     };
     let server_name = Some(endpoint.tls_server_name.as_str()).filter(|name| !name.is_empty());
-    Ok(Connector { tls: Some(ClientTls::new(trust, identity, server_name)?), api_key })
+    Ok(Connector { tls: Some(ClientTls::new(trust, identity, server_name, flags)?), api_key, flags })
 }
 
 fn unreachable(address: &str, error: &dyn Error) -> String {
-    format!("cannot reach Temporal at {address}: {}", flags_for_temporal(&error.to_string()))
-}
-
-/// The connector's advice names the flags for our own cluster. Those for Temporal have a prefix.
-fn flags_for_temporal(advice: &str) -> String {
-    let advice = advice.replace(" or set TEMPORAL_TLS=false", "");
-    advice.replace("--tls", "--temporal-tls").replace("--api-key", "--temporal-api-key")
+    format!("cannot reach Temporal at {address}: {error}")
 }

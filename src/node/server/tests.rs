@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bristlecone_api::auth::{AuthError, ClaimMapper, ClaimMapperWrapper, Claims, Credentials, Roles};
 use bristlecone_base::in_flight::wait_until;
-use bristlecone_base::tls::client::{ApiKey, ClientTls, Connector, Trust};
+use bristlecone_base::tls::client::{ApiKey, ClientTls, Connector, Flags, Trust};
 use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
 use bristlecone_base::traces::Protocol;
 use bristlecone_proto::admin::LeaveNodeRequest;
@@ -200,8 +200,14 @@ async fn serves_tls_with_a_wrapped_claim_mapper_and_a_configuration_file() {
     let start = async |key: &str, bytes| {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(certified.cert.der().clone()).unwrap();
-        let tls = Some(ClientTls::new(Trust::Only(roots), None, None).unwrap());
-        start_workflow(&info, &Connector { tls, api_key: ApiKey::new(key).unwrap() }, bytes).await.map(drop)
+        let tls = Some(ClientTls::new(Trust::Only(roots), None, None, Flags::Cluster).unwrap());
+        start_workflow(
+            &info,
+            &Connector { tls, api_key: ApiKey::new(key, Flags::Cluster).unwrap(), flags: Flags::Cluster },
+            bytes,
+        )
+        .await
+        .map(drop)
     };
     assert_eq!(start("guest", 1_000).await, Err(Code::InvalidArgument));
     assert_eq!(start("guest", 1).await, Ok(()));
