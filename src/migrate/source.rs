@@ -25,10 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::Arc;
 
-use bristlecone_base::retry::is_transient;
 use bristlecone_machine::time::nanos;
-use bristlecone_proto::Message;
-use bristlecone_proto::google::rpc;
 use bristlecone_proto::record::{self, SourceFinding};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -49,6 +46,7 @@ pub use self::run::Run;
 pub(crate) use self::schedule::as_scheduler;
 pub use self::schedule::has_manual_actions;
 use crate::temporal::Client;
+use crate::temporal::errors::is_namespace_not_found;
 
 /// The releases whose stored state we know.
 const VERSIONS: [&str; 2] = ["1.31", "1.32"];
@@ -252,17 +250,6 @@ impl Source {
     }
 }
 
-impl Error {
-    /// Returns whether reading again may succeed without anybody's help.
-    pub fn is_transient(&self) -> bool {
-        match self {
-            Self::Call(status) => is_transient(status),
-            Self::Stale => true,
-            Self::Refused(_) => false,
-        }
-    }
-}
-
 impl Listing {
     fn query(self) -> String {
         let format = |time: Timestamp| jiff::Timestamp::from_nanosecond(nanos(&time).into()).unwrap_or_default();
@@ -352,12 +339,8 @@ fn unless_unimplemented<T>(outcome: std::result::Result<T, Status>) -> Result<Op
 /// Turns the error for a missing run, schedule or deployment into `None`. That for a missing namespace has the same
 /// code, but must not make everything in it look deleted.
 fn unless_missing<T>(outcome: std::result::Result<T, Status>) -> Result<Option<T>> {
-    let is_about_namespace = |status: &Status| {
-        let details = rpc::Status::decode(status.details()).unwrap_or_default().details;
-        details.iter().any(|detail| detail.type_url.ends_with(".NamespaceNotFoundFailure"))
-    };
     match outcome {
-        Err(status) if status.code() == Code::NotFound && !is_about_namespace(&status) => Ok(None),
+        Err(status) if status.code() == Code::NotFound && !is_namespace_not_found(&status) => Ok(None),
         outcome => Ok(Some(outcome?)),
     }
 }

@@ -5,6 +5,7 @@
 //! A connection that fails is `UNAVAILABLE`, and a deadline that passes is `DEADLINE_EXCEEDED`. After either, the call
 //! may or may not have taken effect.
 
+pub mod errors;
 mod grpc;
 
 use std::fmt::Debug;

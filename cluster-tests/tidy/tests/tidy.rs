@@ -453,6 +453,18 @@ fn quoted_examples_match_their_files() {
     assert_none(found);
 }
 
+/// Temporal may reword an error in any release, so the texts that decisions depend on must be easy to find.
+#[test]
+fn error_texts_of_temporal_are_matched_in_one_module() {
+    let calls_temporal = |name: &str| name.starts_with("src/migrate/") || name.starts_with("src/cli/migrate/");
+    let matches_text = |text: &str| {
+        let tests = [".contains(", ".starts_with(", ".ends_with(", " == ", " != "];
+        tests.iter().any(|test| [".message", ".message()"].iter().any(|it| text.contains(&format!("{it}{test}"))))
+    };
+    let found = sources().into_iter().filter(|(name, text)| calls_temporal(name) && matches_text(text));
+    assert_eq!(found.map(|(name, _)| name).collect::<Vec<_>>(), ["src/migrate/temporal/errors.rs"]);
+}
+
 /// Code must ask `EntityKind` for an entity's kind instead of testing a prefix. Tests may spell out the encoding.
 #[test]
 fn entity_id_prefixes_appear_in_one_source_file() {

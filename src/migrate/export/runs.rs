@@ -26,13 +26,13 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use prost_types::FieldMask;
 use tokio::sync::SemaphorePermit;
-use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::target::if_found;
 use super::wire::{ImportRequest, ImportResponse, VersionHistory, VersionHistoryItem};
 use super::{Error, Export, Result, deadline, settings};
 use crate::temporal::ADMIN_SERVICE;
+use crate::temporal::errors::is_invalid_search_attribute;
 
 /// Enough to reach Temporal's default rate limit if a call takes 25 ms.
 pub(super) const CONCURRENT_COPIES: usize = 64;
@@ -244,7 +244,7 @@ impl Export<'_> {
     async fn send_batches(&self, request: &mut ImportRequest) -> Result<()> {
         let response: ImportResponse = match self.target.call(ADMIN_SERVICE, "ImportWorkflowExecution", &*request).await
         {
-            Err(status) if status.code() == Code::InvalidArgument && is_about_an_attribute(status.message()) => {
+            Err(status) if is_invalid_search_attribute(&status) => {
                 let remedy = "if that search attribute was removed here, create it again";
                 return Err(Error::Fatal(format!("Temporal says: {}; {remedy}", status.message())));
             }
@@ -355,10 +355,6 @@ fn digest(mut event: HistoryEvent) -> u64 {
         attributes.indexed_fields.values_mut().for_each(|value| drop(value.metadata.remove("type")));
     }
     xxh3_64(&event.encode_to_vec())
-}
-
-fn is_about_an_attribute(message: &str) -> bool {
-    message.contains("no mapping defined") || message.contains("search attribute")
 }
 
 fn is_from_a_client(kind: EventType) -> bool {

@@ -24,6 +24,7 @@ use super::settings::IDENTITY;
 use super::target::if_found;
 use super::{Error, Export, Result};
 use crate::source::as_scheduler;
+use crate::temporal::errors::is_stale_conflict_token;
 
 /// Temporal takes all times of a patch in one step if there are fewer than ten.
 const TIMES_PER_PATCH: usize = 9;
@@ -98,7 +99,7 @@ impl Export<'_> {
                 ..api::UpdateScheduleRequest::default()
             };
             match self.target.workflow::<()>("UpdateSchedule", &update).await {
-                Err(status) if status.message().contains("conflict token") => {}
+                Err(status) if is_stale_conflict_token(&status) => {}
                 updated => updated?,
             }
             described = self.describe_schedule(id).await?;

@@ -26,6 +26,7 @@ use tokio::time::sleep;
 use super::target::STAGE_KEY;
 use super::{Error, Export, Result};
 use crate::temporal::OPERATOR_SERVICE;
+use crate::temporal::errors::is_duplicate_rule;
 
 /// The identity in requests.
 pub(super) const IDENTITY: &str = "bristlecone";
@@ -75,7 +76,7 @@ impl Export<'_> {
                 ..api::CreateWorkflowRuleRequest::default()
             };
             match self.target.workflow::<()>("CreateWorkflowRule", &request).await {
-                Err(status) if status.message().contains("already exists") => {}
+                Err(status) if is_duplicate_rule(&status) => {}
                 created => created.map_err(|status| Error::from(status).about(&format!("workflow rule {id:?}")))?,
             }
         }

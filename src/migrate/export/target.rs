@@ -6,7 +6,6 @@ use bristlecone_base::retry::is_transient;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::google::rpc;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceInfo, UpdateNamespaceInfo};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
@@ -15,6 +14,7 @@ use tonic::{Code, Status};
 
 use super::{Error, Result, settings};
 use crate::source;
+use crate::temporal::errors::{is_namespace_mismatch, is_namespace_unusable};
 use crate::temporal::{self, Client, OPERATOR_SERVICE, WORKFLOW_SERVICE};
 
 /// The key in the namespace's data that holds its [`Stage`].
@@ -108,7 +108,7 @@ impl Target {
         request: &impl Message,
     ) -> std::result::Result<R, Status> {
         match self.client.raw(service, method, request).await {
-            Err(status) if is_about_namespace(&status) && method != "DescribeNamespace" => {
+            Err(status) if is_namespace_unusable(&status) && method != "DescribeNamespace" => {
                 Err(Status::unavailable(status.message()))
             }
             response => temporal::decode(method, response?),
@@ -129,7 +129,7 @@ impl Target {
             api::RecordActivityTaskHeartbeatRequest { namespace: self.name(), task_token, ..Default::default() };
         match self.workflow::<()>("RecordActivityTaskHeartbeat", &probe).await {
             Err(status) if is_transient(&status) => Err(status.into()),
-            Err(status) if status.message().contains("different namespace") => {
+            Err(status) if is_namespace_mismatch(&status) => {
                 Err(Error::Transient("Temporal still takes the name for that of a deleted namespace".into()))
             }
             _ => Ok(()),
@@ -211,12 +211,6 @@ impl Target {
     fn data_of(&self, stage: Stage) -> BTreeMap<String, String> {
         BTreeMap::from([(STAGE_KEY.to_owned(), stage.text(&self.origin))])
     }
-}
-
-fn is_about_namespace(status: &Status) -> bool {
-    let details = rpc::Status::decode(status.details()).unwrap_or_default().details;
-    let kinds = [".NamespaceNotFoundFailure", ".NamespaceInvalidStateFailure"];
-    details.iter().any(|detail| kinds.iter().any(|kind| detail.type_url.ends_with(kind)))
 }
 
 /// Turns `NOT_FOUND` into `None`.

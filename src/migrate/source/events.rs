@@ -7,9 +7,9 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bytes::Bytes;
-use tonic::Code;
 
 use super::{Error, Result, Run, refused};
+use crate::temporal::errors::is_undecodable;
 
 /// The beginnings of the identities with which Temporal itself acts on workflows.
 const SERVER_IDENTITIES: [&str; 5] =
@@ -149,9 +149,7 @@ pub(super) fn bad_history(run: &Run, reason: &str) -> Error {
 /// Names the run if a call has failed because we or Temporal cannot decode it, which no retry will change.
 pub(super) fn name_damaged(run: &Run, error: Error) -> Error {
     match error {
-        Error::Call(status) if status.code() == Code::DataLoss || status.message().contains("invalid UTF-8") => {
-            bad_history(run, status.message())
-        }
+        Error::Call(status) if is_undecodable(&status) => bad_history(run, status.message()),
         error => error,
     }
 }

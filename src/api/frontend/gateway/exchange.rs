@@ -117,7 +117,7 @@ impl Passage {
             let has_time = self.pending.as_ref().is_some_and(|(until, _)| Instant::now() + POLL_TIMEOUT < *until);
             return Ok(match outcome {
                 Some(Ok(_)) if has_time && sent.elapsed() >= POLL_TIME_MIN => Answer::Again,
-                Some(Err(rejection)) if rejection.message == errors::deadline_too_short().message => {
+                Some(Err(rejection)) if temporal::errors::is_poll_timeout_too_short(&rejection) => {
                     Answer::Final(Ok(Bytes::new()))
                 }
                 outcome => outcome.map_or(Answer::Again, Answer::Final),
@@ -300,8 +300,7 @@ fn until_accepted(request: &[u8]) -> Bytes {
 fn rejection(status: &Status) -> Rejection {
     match status.code() {
         // These are about our credentials. A worker would take them to be about its own, and stop.
-        Code::Unauthenticated => bad_credentials(),
-        Code::PermissionDenied if status.message() == "Request unauthorized." => bad_credentials(),
+        _ if temporal::errors::is_unauthorized(status) => bad_credentials(),
         Code::Cancelled => plain(code::UNAVAILABLE, "Temporal canceled the call"),
         code => Rejection {
             code: code.into(),
