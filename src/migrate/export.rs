@@ -27,7 +27,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::retry::is_transient;
+use bristlecone_base::retry::{Retries, is_transient};
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
@@ -71,7 +71,7 @@ enum Error {
     /// The same step may succeed later.
     Transient(String),
     /// The export cannot succeed. The text has the remedy.
-    Fatal(String),
+    Permanent(String),
 }
 
 type Result<T> = std::result::Result<T, Error>;
@@ -158,16 +158,17 @@ impl Context {
                     outcome = export.drive() => outcome,
                     never = export.keep_reporting() => match never {},
                 };
-                let Err(Error::Fatal(failure) | Error::Transient(failure)) = outcome else { return };
+                let Err(Error::Permanent(failure) | Error::Transient(failure)) = outcome else { return };
                 failure
             }
         };
         tracing::warn!(namespace = namespace.name, failure, "the export has failed");
-        // Applications may be waiting, and a new attempt would not know the reason.
+        // Retries until the failure is recorded: applications may be waiting, and a new attempt would not know of it.
+        let mut retries = RETRY.begin();
         while let Some((_, now)) = current(&self.meta.view()).filter(|(_, now)| now.phase().is_exporting())
             && self.advance(id, attempt, now.phase(), Phase::ExportUndoing, &failure).await.is_err()
         {
-            sleep(RETRY.pause_after(1)).await;
+            retries.pause().await;
         }
     }
 
@@ -211,7 +212,7 @@ impl Context {
 impl Export<'_> {
     /// Takes the export to its commit, unless it fails or is aborted.
     async fn drive(&self) -> Result<()> {
-        let mut pause_end = None;
+        let (mut pause_end, mut retries) = (None, RETRY.begin());
         loop {
             let namespace = self.namespace()?;
             let migration = namespace.migration.as_deref().cloned().unwrap_or_default();
@@ -236,11 +237,11 @@ impl Export<'_> {
                 Ok(next) => {
                     self.report().await;
                     if self.ctx.advance(self.id, self.attempt, phase, next, "").await.is_err() {
-                        sleep(RETRY.pause_after(1)).await;
+                        retries.pause().await;
                     }
                 }
-                Err(Error::Transient(reason)) => self.wait_after(reason).await?,
-                Err(fatal @ Error::Fatal(_)) => return Err(fatal),
+                Err(Error::Transient(reason)) => self.wait_after(reason, &mut retries).await?,
+                Err(permanent @ Error::Permanent(_)) => return Err(permanent),
             }
             if pause_end.is_some_and(|end| end <= Instant::now()) && self.namespace()?.migration_phase().is_exporting()
             {
@@ -270,7 +271,7 @@ impl Export<'_> {
 
     /// Fails if the export would only fail later, after applications have waited for it.
     async fn check_feasible(&self, options: Options) -> Result<()> {
-        obstacles::refuse_lasting(&self.obstacles().await?)?;
+        obstacles::check_permanent(&self.obstacles().await?)?;
         self.check_speed(RUN_TIME_MIN, options).await
     }
 
@@ -288,33 +289,17 @@ impl Export<'_> {
     async fn check_speed(&self, run_time: Duration, options: Options) -> Result<()> {
         let open = Filter::all_of(Vec::new()).and("ExecutionStatus", Check::Equal(Value::Status(Running)));
         let count = self.ctx.visibility.count(self.id, &open, deadline()).await?.count;
-        let shortest = run_time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
-        if shortest > pause_max(options) {
-            return Err(Error::Fatal(format!(
-                "copying its {count} open runs takes at least {shortest:.1?}, during which calls wait; allow more than \
-                 that with --max-pause, or let runs finish"
-            )));
-        }
-        Ok(())
+        obstacles::check_copy_time(count, run_time, pause_max(options))
     }
 
     async fn drain(&self, end: Instant, options: Options) -> Result<Phase> {
         self.copy_settings().await?;
         self.copy_closed_runs(0).await?;
         let found = self.obstacles().await?;
-        obstacles::refuse_lasting(&found)?;
-        let is_late = end <= Instant::now();
-        match obstacles::slow(&found, is_late && options.restarts_activities) {
-            None => {
-                self.state.lock().waits_for = None;
-                Ok(Phase::ExportQuiescing)
-            }
-            Some(reason) if is_late => Err(Error::Fatal(format!("--drain-timeout has passed, and {reason}"))),
-            Some(reason) => {
-                self.state.lock().waits_for = Some(reason);
-                Ok(Phase::ExportDraining)
-            }
-        }
+        let waits_for = obstacles::of_drain(&found, options, end.saturating_duration_since(Instant::now()))?;
+        let next = if waits_for.is_some() { Phase::ExportDraining } else { Phase::ExportQuiescing };
+        self.state.lock().waits_for = waits_for;
+        Ok(next)
     }
 
     /// Does the work of a phase in which applications wait. Returns the next phase.
@@ -323,10 +308,8 @@ impl Export<'_> {
             self.ctx.data.fence_shards(self.id, deadline()).await?;
         }
         let found = self.obstacles().await?;
-        obstacles::refuse_lasting(&found)?;
-        if let Some(reason) =
-            obstacles::all(&found, options.restarts_activities).filter(|_| !planted!(ExportedUnsettled))
-        {
+        obstacles::check_permanent(&found)?;
+        if let Some(reason) = obstacles::of_open_runs(&found, options).filter(|_| !planted!(ExportedUnsettled)) {
             self.state.lock().waits_for = Some(reason);
             return Ok(Phase::ExportQuiescing);
         }
@@ -352,7 +335,7 @@ impl Export<'_> {
         let stage = self.target.stage(&self.rename.to_id).await?;
         stage.filter(|stage| allowed.contains(stage)).ok_or_else(|| {
             let name = &self.rename.to_name;
-            Error::Fatal(format!("namespace {name} in Temporal was deleted, or changed by another export"))
+            Error::Permanent(format!("namespace {name} in Temporal was deleted, or changed by another export"))
         })
     }
 
@@ -362,7 +345,8 @@ impl Export<'_> {
 
     fn namespace(&self) -> Result<Namespace> {
         let view = self.ctx.meta.view();
-        let entry = view.namespace_by_id(self.id).ok_or_else(|| Error::Fatal("the namespace was deleted".into()))?;
+        let entry =
+            view.namespace_by_id(self.id).ok_or_else(|| Error::Permanent("the namespace was deleted".into()))?;
         Ok(entry.record.clone())
     }
 
@@ -378,26 +362,27 @@ impl Export<'_> {
         let state = self.state.lock();
         let error = Some(state.progress.error.as_str()).filter(|error| !error.is_empty());
         let reason = state.waits_for.as_deref().or(error).unwrap_or("not all runs have been copied; allow more time");
-        Error::Fatal(format!("--max-pause has passed, and {reason}"))
+        Error::Permanent(format!("--max-pause has passed, and {reason}"))
     }
 
     /// Repeats a step that has failed for a transient reason.
     async fn retry<T, F: Future<Output = Result<T>>>(&self, step: impl Fn() -> F) -> Result<T> {
+        let mut retries = RETRY.begin();
         loop {
             match step().await {
-                Err(Error::Transient(reason)) => self.wait_after(reason).await?,
+                Err(Error::Transient(reason)) => self.wait_after(reason, &mut retries).await?,
                 outcome => return outcome,
             }
         }
     }
 
     /// Waits after a transient failure. Fails if its cause is that the namespace in Temporal is gone.
-    async fn wait_after(&self, reason: String) -> Result<()> {
+    async fn wait_after(&self, reason: String, retries: &mut Retries) -> Result<()> {
         tracing::info!(namespace = self.rename.from_name, reason, "a step of the export has failed; will retry");
         self.state.lock().progress.error = reason;
-        sleep(RETRY.pause_after(1)).await;
+        retries.pause().await;
         match self.require_stage(&Stage::ALL).await {
-            Err(fatal @ Error::Fatal(_)) => Err(fatal),
+            Err(permanent @ Error::Permanent(_)) => Err(permanent),
             Ok(_) | Err(Error::Transient(_)) => Ok(()),
         }
     }
@@ -432,7 +417,7 @@ impl Export<'_> {
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
         match rejection.code {
-            reply::code::DATA_LOSS => Self::Fatal(rejection.message),
+            reply::code::DATA_LOSS => Self::Permanent(rejection.message),
             _ => Self::Transient(rejection.message),
         }
     }
@@ -441,7 +426,7 @@ impl From<Rejection> for Error {
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let message = format!("Temporal says: {} ({:?})", status.message(), status.code());
-        if is_transient(&status) { Self::Transient(message) } else { Self::Fatal(message) }
+        if is_transient(&status) { Self::Transient(message) } else { Self::Permanent(message) }
     }
 }
 
@@ -450,7 +435,7 @@ impl Error {
     fn about(self, subject: &str) -> Self {
         match self {
             Self::Transient(reason) => Self::Transient(format!("{subject}: {reason}")),
-            Self::Fatal(reason) => Self::Fatal(format!("{subject}: {reason}")),
+            Self::Permanent(reason) => Self::Permanent(format!("{subject}: {reason}")),
         }
     }
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use tonic::Code;
 
-use crate::source::{self, Error, Listed, Listing, Result, Run, Source, warning};
+use crate::source::{self, Api, Error, Listed, Listing, Result, Run, Source, warning};
 use crate::temporal::{Client, Temporal};
 use crate::throttled::{Throttled, User};
 
@@ -96,6 +96,14 @@ pub struct Findings {
     pub examples: Vec<SourceFinding>,
 }
 
+/// How much of a run is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    State,
+    /// The state and the history.
+    History,
+}
+
 struct Survey<'a> {
     source: Source,
     options: &'a Options,
@@ -109,7 +117,8 @@ struct Survey<'a> {
 pub async fn survey(connection: Arc<dyn Temporal>, options: &Options, report: impl Fn(&Plan)) -> Result<Plan> {
     let throttled = Arc::new(Throttled::new(connection, options.rate, User::Survey));
     let client = Client::new(Arc::clone(&throttled) as Arc<dyn Temporal>, &options.namespace);
-    let source = Source::open(client.clone(), options.public_only).await?;
+    let api = if options.public_only { Api::Public } else { Api::Admin };
+    let source = Source::open(client.clone(), api).await?;
     let plan = Plan {
         version: source.version().to_owned(),
         namespace_id: source.namespace_id().to_owned(),
@@ -155,14 +164,14 @@ impl Survey<'_> {
                     self.plan.closed.count += 1;
                     self.plan.closed.bytes += run.history_bytes.unsigned_abs();
                 }
-                let with_history = is_thorough || listed <= SAMPLE_RUNS;
-                if is_open || with_history {
-                    reads.push(read_run(self.source.clone(), run, with_history).boxed());
+                let depth = if is_thorough || listed <= SAMPLE_RUNS { Depth::History } else { Depth::State };
+                if is_open || depth == Depth::History {
+                    reads.push(read_run(self.source.clone(), run, depth).boxed());
                 }
             }
             let mut reads = stream::iter(reads).buffered(READS_MAX as usize);
             while let Some((run, history)) = reads.next().await {
-                self.add_run(is_open, run, history)?;
+                self.add_run(listing, run, history)?;
             }
             report(&self.plan);
             if page.next.is_empty() {
@@ -179,13 +188,13 @@ impl Survey<'_> {
     }
 
     /// `history` is the outcome of reading the run's history, if that was tried.
-    fn add_run(&mut self, is_open: bool, run: Result<Option<Run>>, history: Option<Result<()>>) -> Result<()> {
+    fn add_run(&mut self, listing: Listing, run: Result<Option<Run>>, history: Option<Result<()>>) -> Result<()> {
         if let Some(history) = history {
             self.plan.histories_read += 1;
             self.unless_refused(history)?;
         }
         match self.unless_refused(run)? {
-            None if is_open => self.plan.open.count += 1,
+            None if listing == Listing::Open => self.plan.open.count += 1,
             // One that has closed since it was listed is in the next listing.
             Some(Some(run)) if run.is_open() => self.add_open_run(&run),
             _ => {}
@@ -254,10 +263,10 @@ impl Survey<'_> {
 }
 
 /// Returns the run's state, and the outcome of reading its history if that was tried.
-async fn read_run(source: Source, listed: Listed, with_history: bool) -> (Result<Option<Run>>, Option<Result<()>>) {
+async fn read_run(source: Source, listed: Listed, depth: Depth) -> (Result<Option<Run>>, Option<Result<()>>) {
     let run = source.read_run(&listed.workflow_id, &listed.run_id).await;
     let history = match &run {
-        Ok(Some(run)) if with_history => Some(read_history(&source, run).await),
+        Ok(Some(run)) if depth == Depth::History => Some(read_history(&source, run).await),
         _ => None,
     };
     (run, history)

@@ -66,6 +66,15 @@ pub struct Source {
     task_queues: Arc<Mutex<BTreeSet<String>>>,
 }
 
+/// The API through which runs are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Api {
+    /// Temporal's admin service, which shows their whole state.
+    Admin,
+    /// The public API. The admin service is never called.
+    Public,
+}
+
 /// The namespace's settings at one time.
 #[derive(Debug)]
 struct Settings {
@@ -130,12 +139,11 @@ pub struct Listed {
 }
 
 impl Source {
-    /// Checks Temporal's version, and reads the namespace's settings. With `public_only`, the admin service is never
-    /// called.
+    /// Checks Temporal's version, and reads the namespace's settings.
     ///
     /// # Errors
     /// A call failed, the version is untested, the namespace is missing, or the admin service is needed but closed.
-    pub async fn open(client: Client, public_only: bool) -> Result<Self> {
+    pub async fn open(client: Client, api: Api) -> Result<Self> {
         let system: GetSystemInfoResponse = client.workflow("GetSystemInfo", &GetSystemInfoRequest::default()).await?;
         check_version(&system.server_version)?;
         if client.namespace() == "temporal-system" {
@@ -143,7 +151,7 @@ impl Source {
             return Err(refused("system-namespace", "namespace temporal-system", problem, "leave it there"));
         }
         let settings = Arc::new(namespace::read(&client).await?);
-        if public_only {
+        if api == Api::Public {
             check_is_temporal(&client).await?;
         } else if let Err(status) = describe_cluster(&client).await {
             if !is_closed(&status) {
@@ -153,7 +161,7 @@ impl Source {
             return Err(admin_closed(&status));
         }
         let version = system.server_version.into();
-        Ok(Self { client, version, has_admin: !public_only, settings, task_queues: Arc::default() })
+        Ok(Self { client, version, has_admin: api == Api::Admin, settings, task_queues: Arc::default() })
     }
 
     /// Returns a source with the namespace's current settings.

@@ -1,6 +1,9 @@
 //! Says what keeps a namespace from moving, and whether waiting helps.
 
+use std::time::Duration;
+
 use bristlecone_proto::EntityKind;
+use bristlecone_proto::migration::Options;
 pub(super) use bristlecone_proto::node::scanned_runs::Obstacle;
 use bristlecone_proto::node::scanned_runs::obstacle::Kind;
 
@@ -10,7 +13,7 @@ use super::{Error, Result};
 const EXAMPLES_MAX: usize = 5;
 
 /// When an obstacle ends by itself.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Ends {
     /// Within moments, once no task is dispatched.
     Soon,
@@ -19,19 +22,41 @@ enum Ends {
     Never,
 }
 
-/// Fails if there are obstacles that no waiting removes, and names them all.
-pub(super) fn refuse_lasting(found: &[Obstacle]) -> Result<()> {
-    describe(found, |kind| explain(kind).0 == Ends::Never).map_or(Ok(()), |reasons| Err(Error::Fatal(reasons)))
+/// Fails if there are obstacles that waiting does not remove, and names them all.
+pub(super) fn check_permanent(found: &[Obstacle]) -> Result<()> {
+    describe(found, |kind| explain(kind).0 == Ends::Never).map_or(Ok(()), |reasons| Err(Error::Permanent(reasons)))
 }
 
-/// Describes the obstacles that must end before applications are paused.
-pub(super) fn slow(found: &[Obstacle], restarts_activities: bool) -> Option<String> {
-    describe(found, |kind| explain(kind).0 >= Ends::Later && !(restarts_activities && kind == Kind::RunningActivity))
+/// Describes the obstacles that must end before applications are paused, or returns `None` if the drain is complete.
+/// Fails if one is permanent, or if they have outlasted the drain's `time_left`.
+pub(super) fn of_drain(found: &[Obstacle], options: Options, time_left: Duration) -> Result<Option<String>> {
+    check_permanent(found)?;
+    let is_late = time_left.is_zero();
+    match describe(found, |kind| explain(kind).0 == Ends::Later && !(is_late && is_restarted(kind, options))) {
+        Some(reason) if is_late => Err(Error::Permanent(format!("--drain-timeout has passed, and {reason}"))),
+        reason => Ok(reason),
+    }
 }
 
 /// Describes the obstacles that must end before open runs are copied.
-pub(super) fn all(found: &[Obstacle], restarts_activities: bool) -> Option<String> {
-    describe(found, |kind| !(restarts_activities && kind == Kind::RunningActivity))
+pub(super) fn of_open_runs(found: &[Obstacle], options: Options) -> Option<String> {
+    describe(found, |kind| !is_restarted(kind, options))
+}
+
+/// Fails if `count` open runs cannot be copied within `pause_max`, when each takes `run_time`.
+pub(super) fn check_copy_time(count: i64, run_time: Duration, pause_max: Duration) -> Result<()> {
+    let shortest = run_time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+    if shortest > pause_max {
+        return Err(Error::Permanent(format!(
+            "copying its {count} open runs takes at least {shortest:.1?}, during which calls wait; allow more than \
+             that with --max-pause, or let runs finish"
+        )));
+    }
+    Ok(())
+}
+
+fn is_restarted(kind: Kind, options: Options) -> bool {
+    options.restarts_activities && kind == Kind::RunningActivity
 }
 
 fn describe(found: &[Obstacle], matters: impl Fn(Kind) -> bool) -> Option<String> {
@@ -57,7 +82,7 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
         Kind::NexusOperation => (Ends::Later, "Nexus operations are pending", "let them finish, or cancel them"),
         Kind::Callback => (Ends::Later, "callbacks or Nexus calls have not been delivered", "check their destinations"),
         Kind::RunningWorkflowTask => (Ends::Soon, "workflow tasks are running", "check their workers"),
-        Kind::Message => (Ends::Soon, "messages to other workflows are on their way", "check their receivers"),
+        Kind::Message => (Ends::Soon, "messages to other workflows are in flight", "check their receivers"),
         Kind::Standalone => {
             (Ends::Never, "standalone activities or Nexus operations are open", "let them finish, or terminate them")
         }
@@ -86,5 +111,55 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
         ),
         Kind::Quarantine => (Ends::Never, "workflows are quarantined", "release or delete them"),
         Kind::Unspecified => (Ends::Never, "a newer node reports an unknown obstacle", "finish the upgrade"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn found(kinds: &[Kind]) -> Vec<Obstacle> {
+        kinds.iter().map(|kind| Obstacle { kind: (*kind).into(), encoded_id: "order".into() }).collect()
+    }
+
+    fn failure<T: std::fmt::Debug>(outcome: Result<T>) -> String {
+        let Err(Error::Permanent(reason)) = outcome else { panic!("{outcome:?}") };
+        reason
+    }
+
+    #[test]
+    fn a_drain_waits_for_activities_until_its_timeout() {
+        let (running, options) = (found(&[Kind::RunningActivity]), Options::default());
+        let restarting = Options { restarts_activities: true, ..options };
+        assert!(of_drain(&running, options, SECOND).unwrap().is_some());
+        assert!(of_drain(&running, restarting, SECOND).unwrap().is_some());
+        assert!(failure(of_drain(&running, options, Duration::ZERO)).starts_with("--drain-timeout has passed"));
+        assert_eq!(of_drain(&running, restarting, Duration::ZERO).unwrap(), None);
+        assert_eq!(of_open_runs(&running, restarting), None);
+    }
+
+    #[test]
+    fn workflow_tasks_and_messages_delay_only_the_copy_of_open_runs() {
+        let brief = found(&[Kind::RunningWorkflowTask, Kind::Message]);
+        assert_eq!(of_drain(&brief, Options::default(), Duration::ZERO).unwrap(), None);
+        assert!(of_open_runs(&brief, Options::default()).is_some());
+    }
+
+    #[test]
+    fn a_permanent_or_unknown_kind_fails_the_export_at_once() {
+        let mixed = found(&[Kind::RunningActivity, Kind::Paused]);
+        assert_eq!(
+            failure(of_drain(&mixed, Options::default(), SECOND)),
+            r#"workflows are paused, which Temporal cannot import, for example in "order"; unpause them"#
+        );
+        assert!(check_permanent(&[Obstacle { kind: i32::MAX, encoded_id: String::new() }]).is_err());
+    }
+
+    #[test]
+    fn open_runs_must_fit_into_the_pause() {
+        assert!(check_copy_time(60, SECOND, 60 * SECOND).is_ok());
+        assert!(failure(check_copy_time(61, SECOND, 60 * SECOND)).contains("61 open runs"));
     }
 }

@@ -92,7 +92,7 @@ impl Export<'_> {
             if let Some((_, workflow_id)) = earliest.filter(|(time, _)| *time <= self.ctx.clock.wall()) {
                 let reason =
                     format!("workflow {workflow_id:?} timed out while its relatives were copied; export again");
-                return Err(Error::Fatal(reason));
+                return Err(Error::Permanent(reason));
             }
         }
         Ok(())
@@ -137,7 +137,7 @@ impl Export<'_> {
 
     async fn copy_run(&self, run: &Run, part: Part) -> Result<()> {
         if run.skips_time {
-            return Err(Error::Fatal("it uses time skipping, which Temporal cannot import; delete it".into()));
+            return Err(Error::Permanent("it uses time skipping, which Temporal cannot import; delete it".into()));
         }
         let retention = duration_nanos(Some(&settings::retention(&self.namespace()?)));
         if part == Part::Closed && run.time.saturating_add(retention - RETENTION_MARGIN) < self.ctx.clock.wall() {
@@ -227,7 +227,7 @@ impl Export<'_> {
     }
 
     fn convert(&self, batch: Bytes, after_task_id: i64, digests: &mut Vec<u64>) -> Result<Bytes> {
-        let corrupt = |error| Error::Fatal(format!("its history is corrupt ({error}); delete it"));
+        let corrupt = |error| Error::Permanent(format!("its history is corrupt ({error}); delete it"));
         let mut history = History::decode(batch).map_err(corrupt)?;
         for event in &mut history.events {
             self.rename.apply(event);
@@ -246,7 +246,7 @@ impl Export<'_> {
         {
             Err(status) if is_invalid_search_attribute(&status) => {
                 let remedy = "if that search attribute was removed here, create it again";
-                return Err(Error::Fatal(format!("Temporal says: {}; {remedy}", status.message())));
+                return Err(Error::Permanent(format!("Temporal says: {}; {remedy}", status.message())));
             }
             response => response?,
         };
@@ -258,7 +258,9 @@ impl Export<'_> {
     async fn compare(&self, execution: &WorkflowExecution, digests: &[u64], part: Part) -> Result<()> {
         let differs = |problem: String| {
             let name = self.target.name();
-            Err(Error::Fatal(format!("{problem}. Delete namespace {name} in Temporal if it remains, and export again")))
+            Err(Error::Permanent(format!(
+                "{problem}. Delete namespace {name} in Temporal if it remains, and export again"
+            )))
         };
         let mut request = api::GetWorkflowExecutionHistoryRequest {
             namespace: self.target.name(),

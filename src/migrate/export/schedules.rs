@@ -68,12 +68,12 @@ impl Export<'_> {
         }
         let mut described = self.describe_schedule(id).await?;
         if !described.schedule.as_ref().is_some_and(|theirs| is_equivalent(&wanted, theirs)) {
-            return Err(Error::Fatal("it is different in Temporal".into()));
+            return Err(Error::Permanent("it is different in Temporal".into()));
         }
         if jitter(definition) > 0 && !state.paused && self.is_chasm(id).await? {
             let problem = "it has jitter, and would skip its next time as a CHASM schedule";
             let remedy = "turn off history.enableCHASMSchedulerCreation in Temporal, or remove the jitter";
-            return Err(Error::Fatal(format!("{problem}; {remedy}")));
+            return Err(Error::Permanent(format!("{problem}; {remedy}")));
         }
         let created = described.info.as_ref().and_then(|info| info.create_time.as_ref()).map_or(0, nanos);
         let mut missed = self.missed_times(definition, head, created).await?;

@@ -233,7 +233,9 @@ impl Export<'_> {
         for (name, kind) in &namespace.search_attributes {
             match known.custom_attributes.get(name) {
                 Some(theirs) if theirs == kind => {}
-                Some(_) => return Err(Error::Fatal(format!("{name} has another type in Temporal; remove it there"))),
+                Some(_) => {
+                    return Err(Error::Permanent(format!("{name} has another type in Temporal; remove it there")));
+                }
                 None => missing.extend([(name.clone(), *kind)]),
             }
         }

@@ -59,7 +59,7 @@ pub async fn check_access(client: Client) -> std::result::Result<(), Rejection> 
 fn rejection(error: Error) -> Rejection {
     match error {
         Error::Transient(reason) => reply::plain(code::UNAVAILABLE, reason),
-        Error::Fatal(reason) => reply::failed_precondition(reason),
+        Error::Permanent(reason) => reply::failed_precondition(reason),
     }
 }
 
@@ -156,10 +156,10 @@ impl Target {
     async fn prepare(&self, namespace: &Namespace) -> Result<String> {
         let way_back = source::way_back(&self.client).await.map_err(|error| match error {
             source::Error::Call(status) => Error::from(status),
-            source::Error::Stale | source::Error::Refused(_) => Error::Fatal(error.to_string()),
+            source::Error::Stale | source::Error::Refused(_) => Error::Permanent(error.to_string()),
         });
         if let Some(reason) = way_back? {
-            return Err(Error::Fatal(format!("Temporal cannot import workflows: {reason}")));
+            return Err(Error::Permanent(format!("Temporal cannot import workflows: {reason}")));
         }
         let name = self.name();
         let Some(info) = self.describe().await? else {
@@ -184,7 +184,7 @@ impl Target {
         let list = api::ListSchedulesRequest { namespace: name.clone(), ..Default::default() };
         let schedules: api::ListSchedulesResponse = self.workflow("ListSchedules", &list).await?;
         if runs.count > 0 || !schedules.schedules.is_empty() {
-            return Err(Error::Fatal(format!(
+            return Err(Error::Permanent(format!(
                 "namespace {name} in Temporal has workflows or schedules, and Temporal cannot replace a run. Pass \
                  another --temporal-namespace, or delete it there, and not in this cluster: `temporal operator \
                  namespace delete --namespace {name} --address TEMPORAL_HOST:PORT`"
@@ -199,7 +199,9 @@ impl Target {
         let described = if_found(self.workflow::<api::DescribeNamespaceResponse>("DescribeNamespace", &request).await)?;
         if described.as_ref().is_some_and(|described| described.is_global_namespace) {
             let name = self.name();
-            return Err(Error::Fatal(format!("namespace {name} in Temporal is global; export to a local or new one")));
+            return Err(Error::Permanent(format!(
+                "namespace {name} in Temporal is global; export to a local or new one"
+            )));
         }
         Ok(described.and_then(|described| described.namespace_info))
     }

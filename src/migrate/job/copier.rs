@@ -19,8 +19,10 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep};
 
-use super::report::{Activity, LIST_MAX, found};
+use super::error::{Backoff, RECHECK_PAUSE_MAX};
+use super::report::{LIST_MAX, Operation, new_finding};
 use super::session::Session;
+use super::writers::Timing;
 use super::{DELETION_MARK, DEPLOYMENT_MARK, Error, HISTORY_KIB_MAX, QUEUE_MARK, Result, call_deadline};
 use crate::source::{self, Metadata, Relative, Run, Source};
 
@@ -31,17 +33,32 @@ const PAGE_SIZE: u32 = 500;
 const COUNT_MAX: u64 = 10_000;
 /// The entities that are copied at a time during a cutover.
 pub(super) const URGENT_CONCURRENCY: usize = 48;
-/// How long an entity that cannot move is left alone.
-const REFUSED_DELAY: Duration = Duration::from_secs(10);
 /// A run is left alone for a second for each MiB of its history, up to this many.
 const LARGE_DELAY_SECONDS_MAX: u64 = 30;
-const DELAYS_MAX: usize = 10_000;
+const DEFERRALS_MAX: usize = 10_000;
 
-/// Why and until when a marked entity is left alone.
+/// Postpones the next copy of a dirty entity.
 #[derive(Debug, Clone)]
-pub(super) struct Delay {
+pub(super) struct Deferral {
     until: Instant,
-    refusal: Option<Finding>,
+    /// The permanent error of its last copy, which each pass reports meanwhile.
+    error: Option<Error>,
+}
+
+/// Whether somebody is waiting for a pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// The pass skips the deferred entities, and its concurrency follows the migration's rate.
+    Background,
+    /// The pass copies every dirty entity, with full concurrency.
+    Urgent,
+}
+
+/// Whether an import changes which run is the copy's current one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CurrentRun {
+    Unchanged,
+    Replaced,
 }
 
 /// What a pass over the marks has left.
@@ -77,27 +94,37 @@ struct Workflow<'a> {
 impl Session<'_> {
     /// Makes one pass after another.
     pub async fn keep_copying(&self) -> Infallible {
+        let mut backoff = Backoff::new();
         loop {
-            if let Err(error) = self.pass(false).await {
-                self.note(Activity::Copy, Some(&error));
+            match self.pass(Urgency::Background).await {
+                Ok(_) => {
+                    backoff = Backoff::new();
+                    sleep(PASS_PAUSE).await;
+                }
+                Err(error) => {
+                    self.record_outcome(Operation::Copy, Some(&error));
+                    backoff.pause(&error).await;
+                }
             }
-            sleep(PASS_PAUSE).await;
         }
     }
 
     /// Copies each marked entity once. A pass that `is_urgent` leaves none alone.
-    pub async fn pass(&self, is_urgent: bool) -> Result<Pass> {
-        self.delays.lock().retain(|_, delay| !is_urgent && delay.until > Instant::now());
+    pub async fn pass(&self, urgency: Urgency) -> Result<Pass> {
+        self.deferrals.lock().retain(|_, it| urgency == Urgency::Background && it.until > Instant::now());
         let (mut pass, mut after) = (Pass::default(), String::new());
         loop {
             let page = self.ctx.scanner.marks(&self.id, &after, PAGE_SIZE, COUNT_MAX, call_deadline()).await?;
-            self.board.lock().progress.backlog = page.count;
+            self.progress.lock().counts.backlog = page.count;
             let Some(last) = page.items.last() else { break };
             after.clone_from(&last.encoded_id);
             pass.marks += page.items.len();
             let is_last = page.count <= page.items.len() as u64;
             let copies = stream::iter(page.items).map(|item| self.copy_marked(item));
-            let concurrency = if is_urgent { URGENT_CONCURRENCY } else { self.concurrency() };
+            let concurrency = match urgency {
+                Urgency::Background => self.concurrency(),
+                Urgency::Urgent => URGENT_CONCURRENCY,
+            };
             let outcomes: Vec<_> = copies.buffer_unordered(concurrency).collect().await;
             for outcome in outcomes {
                 pass.add(outcome);
@@ -107,8 +134,8 @@ impl Session<'_> {
             }
         }
         pass.refused.sort_by(|a, b| a.subject.cmp(&b.subject));
-        self.board.lock().refused = std::mem::take(&mut pass.refused);
-        self.note(Activity::Copy, pass.failure.as_ref());
+        self.progress.lock().refused = std::mem::take(&mut pass.refused);
+        self.record_outcome(Operation::Copy, pass.failure.as_ref());
         if pass.failure.is_some() {
             // A run may use a search attribute that is newer than the settings.
             Box::pin(self.refresh()).await?;
@@ -118,22 +145,17 @@ impl Session<'_> {
 
     /// Copies a marked entity, unless it is left alone. Returns why it is unsettled.
     async fn copy_marked(&self, item: Item) -> Result<Option<String>> {
-        let delay = self.delays.lock().get(&item.encoded_id).cloned();
-        if let Some(Delay { refusal, .. }) = delay {
-            return refusal.map_or(Ok(None), |it| Err(Error::Refused { subject: it.subject, message: it.message }));
+        let deferral = self.deferrals.lock().get(&item.encoded_id).cloned();
+        if let Some(Deferral { error, .. }) = deferral {
+            return error.map_or(Ok(None), Err);
         }
         let (mark, (kind, business_id)) = (item.mark.unwrap_or_default(), EntityKind::decode(&item.encoded_id));
         let entity = self.entity(kind, business_id);
         let outcome = self.copy(&entity, mark.runs.into_keys().collect(), mark.counter, None).await;
-        let (time, refusal) = match &outcome {
-            Ok(copied) => (Duration::from_secs((copied.history_bytes >> 20).min(LARGE_DELAY_SECONDS_MAX)), None),
-            Err(Error::Refused { subject, message }) => {
-                (REFUSED_DELAY, Some(found(finding::Kind::Refused, subject, message, None)))
-            }
-            Err(Error::Failed(_)) => (Duration::ZERO, None),
-        };
-        if !time.is_zero() && self.delays.lock().len() < DELAYS_MAX {
-            self.delays.lock().insert(item.encoded_id.clone(), Delay { until: Instant::now() + time, refusal });
+        let delay = delay_after(&outcome);
+        if !delay.is_zero() && self.deferrals.lock().len() < DEFERRALS_MAX {
+            let deferral = Deferral { until: Instant::now() + delay, error: outcome.as_ref().err().cloned() };
+            self.deferrals.lock().insert(item.encoded_id.clone(), deferral);
         }
         let unsettled = outcome?.unsettled;
         if unsettled.is_none() {
@@ -197,7 +219,7 @@ impl Session<'_> {
         if self.ctx.router.add_mark(entity, mark, call_deadline()).await? {
             return Ok(());
         }
-        Err(Error::Failed("the namespace is no longer being copied".into()))
+        Err(Error::Transient("the namespace is no longer being copied".into()))
     }
 
     /// Marks runs. An empty run id means the current run.
@@ -250,31 +272,31 @@ impl Workflow<'_> {
                 None if known.next_event_id > 1 => session.ctx.router.remove_copy(entity, &run_id, self.mark).await?,
                 None => {}
                 Some(run) if run.is_open() => return Ok(Copied::unsettled("a new run began while it was read")),
-                Some(run) => copied.add(self.copy_run(run, &known, false).await?),
+                Some(run) => copied.add(self.copy_run(run, &known, CurrentRun::Unchanged).await?),
             }
         }
         if let Some(run) = current {
-            let is_new = local.current_run_id != current_id;
+            let change = if local.current_run_id == current_id { CurrentRun::Unchanged } else { CurrentRun::Replaced };
             let known = if inspected_id == current_id { local } else { session.inspect(entity, &current_id).await? };
-            copied.add(self.copy_run(run, &known, is_new).await?);
+            copied.add(self.copy_run(run, &known, change).await?);
         }
         Ok(copied)
     }
 
     /// Imports what the copy, which is `known`, lacks of a run.
-    async fn copy_run(&self, run: Run, known: &ImportProgress, becomes_current: bool) -> Result<Copied> {
+    async fn copy_run(&self, run: Run, known: &ImportProgress, current: CurrentRun) -> Result<Copied> {
         let mut copied = Copied { unsettled: self.source.unsettled(&run).await?, history_bytes: 0 };
         // An import that was interrupted between two chunks leaves the copy unsettled, whatever its version.
         let is_same =
             !known.is_unsettled && (known.transitions, known.next_event_id) == (run.transitions, run.next_event_id);
         let mut is_waiting = known.is_unsettled;
-        let is_recent = run.close_time.is_some_and(|time| nanos(&time) >= self.session.horizon());
+        let is_recent = run.close_time.is_some_and(|time| nanos(&time) >= self.session.listed_before());
         if !run.is_open() && copied.unsettled.is_none() && (self.mark != 0 || is_recent) {
             self.mark_waiting(&run).await?;
         }
         // Without a mark, a crash after the import would forget that the run is unsettled.
         let is_recorded = self.mark != 0 || copied.unsettled.is_none();
-        if is_recorded && (!known.exists || !is_same || becomes_current) {
+        if is_recorded && (!known.exists || !is_same || current == CurrentRun::Replaced) {
             copied.history_bytes = u64::try_from(run.history_bytes).unwrap_or(0);
             match Box::pin(self.import(&run, known.next_event_id)).await? {
                 Ok(progress) => is_waiting = progress.is_unsettled,
@@ -300,7 +322,7 @@ impl Workflow<'_> {
             }
             self.mark_relatives(relatives).await?;
             for batch in batches {
-                session.board.lock().progress.bytes_copied += batch.encoded_len() as u64;
+                session.progress.lock().counts.bytes_copied += batch.encoded_len() as u64;
                 if let Err(rejection) = import.push(batch).await {
                     return Ok(Err(rejection));
                 }
@@ -335,8 +357,8 @@ impl Workflow<'_> {
     /// Notes who caused a new event, and adds the runs that it names to `relatives`.
     fn examine(&self, event: &HistoryEvent, relatives: &mut Vec<Relative>) {
         let session = self.session;
-        session.suspect(self.entity.business_id(), event, false);
-        if event.event_time.as_ref().is_none_or(|time| nanos(time) >= session.horizon()) {
+        session.add_unconfirmed_write(self.entity.business_id(), event, Timing::BeforeCutover);
+        if event.event_time.as_ref().is_none_or(|time| nanos(time) >= session.listed_before()) {
             relatives.extend(source::relatives(&session.id, event));
             let own = |run_id: &str| Relative { workflow_id: self.entity.business_id().into(), run_id: run_id.into() };
             relatives.extend(source::linked_run_id(event).map(own));
@@ -378,11 +400,22 @@ impl Pass {
         match outcome {
             Ok(unsettled) => self.obstacle = self.obstacle.take().or(unsettled),
             Err(Error::Refused { subject, message }) if self.refused.len() < LIST_MAX => {
-                self.refused.push(found(finding::Kind::Refused, &subject, &message, None));
+                self.refused.push(new_finding(finding::Kind::Refused, &subject, &message, None));
             }
             Err(Error::Refused { .. }) => {}
-            Err(error @ Error::Failed(_)) => (self.obstacle, self.failure) = (Some(error.to_string()), Some(error)),
+            // The operator must see a permanent error, so a transient one does not replace it.
+            Err(_) if self.failure.as_ref().is_some_and(|known| !known.is_transient()) => {}
+            Err(error) => (self.obstacle, self.failure) = (Some(error.to_string()), Some(error)),
         }
+    }
+}
+
+/// Returns how long background passes skip an entity after a copy with this outcome.
+fn delay_after(outcome: &Result<Copied>) -> Duration {
+    match outcome {
+        Ok(copied) => Duration::from_secs((copied.history_bytes >> 20).min(LARGE_DELAY_SECONDS_MAX)),
+        Err(error) if error.is_transient() => Duration::ZERO,
+        Err(_) => RECHECK_PAUSE_MAX,
     }
 }
 
@@ -395,4 +428,38 @@ pub(super) fn subject(entity: &EntityId) -> String {
         EntityKind::NexusOperation => "Nexus operation",
     };
     format!("{kind} {}", entity.business_id())
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_machine::reply;
+
+    use super::*;
+
+    #[test]
+    fn a_rejected_import_is_unsettled_refused_or_transient_by_its_code() {
+        let entity = EntityId::new("id", "", EntityKind::Workflow, "order");
+        let outcome = |code| Copied::rejected(&entity, reply::plain(code, "reason"));
+        assert!(outcome(code::ABORTED).unwrap().unsettled.is_some());
+        assert_eq!(outcome(code::INVALID_ARGUMENT).unwrap_err().to_string(), "workflow order: reason");
+        assert!(outcome(code::UNAVAILABLE).unwrap_err().is_transient());
+    }
+
+    #[test]
+    fn large_histories_and_permanent_errors_defer_the_next_copy() {
+        let after_reading = |history_bytes| delay_after(&Ok(Copied { unsettled: None, history_bytes })).as_secs();
+        assert_eq!([1 << 10, 3 << 20, 1 << 30].map(after_reading), [0, 3, LARGE_DELAY_SECONDS_MAX]);
+        assert_eq!(delay_after(&Err(Error::Transient(String::new()))), Duration::ZERO);
+        assert_eq!(delay_after(&Err(Error::Permanent(String::new()))), RECHECK_PAUSE_MAX);
+    }
+
+    #[test]
+    fn a_pass_reports_a_permanent_error_before_a_transient_one_and_a_refusal_as_a_finding() {
+        let mut pass = Pass::default();
+        pass.add(Err(Error::Refused { subject: "workflow a".into(), message: "too large".into() }));
+        assert!(pass.refused.len() == 1 && pass.failure.is_none() && pass.obstacle.is_none());
+        pass.add(Err(Error::Permanent("denied".into())));
+        pass.add(Err(Error::Transient("down".into())));
+        assert_eq!(pass.failure.unwrap().to_string(), "denied");
+    }
 }

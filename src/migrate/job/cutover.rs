@@ -14,9 +14,11 @@ use bristlecone_storage::runtime::UnixNanos;
 use futures::future::join;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::report::{shortened, time_of};
+use super::copier::Urgency;
+use super::report::{Progress, shortened, time_of};
+use super::schedules::Schedules;
 use super::session::{LAG_NANOS_MAX, Session};
-use super::sweep::Compared;
+use super::sweep::{Compared, Expect};
 use super::{Error, Result, call_deadline};
 use crate::source::{Listing, Metadata};
 
@@ -39,23 +41,41 @@ struct Attempt<'a> {
     session: &'a Session<'a>,
     number: u64,
     pause_max: Duration,
-    /// A direct write after this time ends the attempt.
-    quiet_since: UnixNanos,
+    quiet: QuietPeriod,
+}
+
+/// The time in which a direct write blocks a cutover.
+#[derive(Debug, Clone, Copy)]
+struct QuietPeriod {
+    /// The value of `--quiet-for`.
+    length: Duration,
+    /// When the period began. It lasts until the commit.
+    since: UnixNanos,
+}
+
+/// A kind of forwarded calls that a cutover waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Calls {
+    Polls,
+    Writes,
 }
 
 impl Session<'_> {
     /// Attempts the requested cutover. Returns why it must be rolled back, unless it committed or never began.
     pub async fn cut_over(&self, compared: Compared) -> Result<Option<String>> {
         let Compared { request, began } = compared;
-        let quiet_since = began.saturating_sub(duration_nanos(request.quiet.as_ref()));
-        self.pass(true).await?;
+        let quiet = QuietPeriod {
+            length: request.quiet.and_then(|time| time.try_into().ok()).unwrap_or_default(),
+            since: began.saturating_sub(duration_nanos(request.quiet.as_ref())),
+        };
+        self.pass(Urgency::Urgent).await?;
         let confirmed = self.confirm_all_writers().await;
         self.report().await?;
         let migration = self.migration();
         if migration.cutover.as_ref().is_none_or(|it| it.number != request.number || it.finished.is_some()) {
             return Ok(None);
         }
-        if let Err(error) = confirmed.and_then(|()| self.check_findings(quiet_since)) {
+        if let Err(error) = confirmed.and_then(|()| self.check_blockers(quiet)) {
             return self
                 .change(migration.attempt, Kind::RefuseCutover(shortened(&error.to_string())))
                 .await
@@ -63,7 +83,7 @@ impl Session<'_> {
         }
         self.advance(migration.attempt, Phase::Copying, Phase::Preparing, String::new()).await?;
         let pause_max = request.pause_max.and_then(|time| time.try_into().ok()).unwrap_or_default();
-        let attempt = Attempt { session: self, number: migration.attempt + 1, pause_max, quiet_since };
+        let attempt = Attempt { session: self, number: migration.attempt + 1, pause_max, quiet };
         Ok(attempt.run(began).await.err().map(|error| error.to_string()))
     }
 
@@ -78,22 +98,12 @@ impl Session<'_> {
 
     /// Commits the next phase.
     pub async fn advance(&self, attempt: u64, from: Phase, to: Phase, failure: String) -> Result<()> {
-        tracing::info!(namespace = self.name, phase = to.label(), "a migration enters a phase");
+        tracing::info!(namespace = self.name, phase = to.label(), "advancing a migration to its next phase");
         self.change(attempt, Kind::Advance(Advance { from: from.into(), to: to.into(), failure })).await
     }
 
-    fn check_findings(&self, quiet_since: UnixNanos) -> Result<()> {
-        let board = self.board.lock();
-        if let Some(refusal) = board.refusal() {
-            return Err(Error::Refused { subject: refusal.subject.clone(), message: refusal.message.clone() });
-        }
-        match board.writers.iter().find(|writer| time_of(writer) >= quiet_since) {
-            Some(writer) => Err(Error::Failed(format!(
-                "{} {}; point it at this cluster, and let the time of --quiet-for pass",
-                writer.subject, writer.message
-            ))),
-            None => Ok(()),
-        }
+    fn check_blockers(&self, quiet: QuietPeriod) -> Result<()> {
+        first_blocker(&self.progress.lock(), quiet).map_or(Ok(()), Err)
     }
 }
 
@@ -101,7 +111,8 @@ impl Attempt<'_> {
     /// Runs from `Preparing` to the commit. `compared` is when the latest sweep began.
     async fn run(&self, compared: UnixNanos) -> Result<()> {
         let prepared = timeout_at(Instant::now() + PREPARE_TIMEOUT, self.prepare(compared)).await;
-        prepared.map_err(|_| Error::Failed("Temporal's schedules could not be paused and copied in time".into()))??;
+        prepared
+            .map_err(|_| Error::Transient("Temporal's schedules could not be paused and copied in time".into()))??;
         self.advance(Phase::Preparing, Phase::Draining).await?;
         self.drain().await;
         let mut obstacle = None;
@@ -113,17 +124,17 @@ impl Attempt<'_> {
     /// Pauses the schedules, and copies until a pass is short enough for the pause.
     async fn prepare(&self, compared: UnixNanos) -> Result<()> {
         let session = self.session;
-        session.mark_schedules(false).await;
-        session.retry_forever(|| session.pass(true)).await;
+        session.mark_schedules(Schedules::All).await;
+        session.retry_forever(|| session.pass(Urgency::Urgent)).await;
         // A schedule remembers only its last ten runs.
         let since = timestamp(compared.saturating_sub(LAG_NANOS_MAX));
-        session.copy_listed(Listing::ScheduledSince(since), BTreeSet::new(), false).await;
+        session.copy_listed(Listing::ScheduledSince(since), BTreeSet::new(), Expect::SomeCopied).await;
         // From here on, only marked deployments and queues are read, so the pause does not grow with their number.
         session.retry_forever(|| session.copy_metadata(Metadata::All)).await;
         for _ in 0..CATCH_UP_PASSES_MAX {
             let began = Instant::now();
-            let pass = session.retry_forever(|| session.pass(true)).await;
-            session.check_findings(self.quiet_since)?;
+            let pass = session.retry_forever(|| session.pass(Urgency::Urgent)).await;
+            session.check_blockers(self.quiet)?;
             if pass.marks == 0 || began.elapsed() < self.pause_max / 2 {
                 return Ok(());
             }
@@ -133,18 +144,24 @@ impl Attempt<'_> {
 
     /// Keeps copying while the forwarded polls end, and then the workflow tasks that cannot be copied while they run.
     async fn drain(&self) {
+        let keep_copying = async {
+            loop {
+                self.copy_until_settled().await;
+                sleep(SETTLE_PAUSE).await;
+            }
+        };
         tokio::select! {
             biased;
-            () = self.await_calls(false, POLLS_TIMEOUT) => {}
-            () = self.copy_until(|_| false) => {}
+            () = self.await_calls(Calls::Polls, POLLS_TIMEOUT) => {}
+            () = keep_copying => {}
         }
-        // The pause follows in any case, and has the last word.
-        let _ = timeout_at(Instant::now() + TASKS_TIMEOUT, self.copy_until(|is_settled| is_settled)).await;
+        // Best effort: the pause copies whatever remains.
+        let _ = timeout_at(Instant::now() + TASKS_TIMEOUT, self.copy_until_settled()).await;
     }
 
-    /// Makes passes until `is_done`, which is told whether the last one left nothing unsettled.
-    async fn copy_until(&self, is_done: fn(bool) -> bool) {
-        while !is_done(self.session.pass(true).await.is_ok_and(|pass| pass.obstacle.is_none())) {
+    /// Makes passes until one leaves no entity unsettled.
+    async fn copy_until_settled(&self) {
+        while !self.session.pass(Urgency::Urgent).await.is_ok_and(|pass| pass.obstacle.is_none()) {
             sleep(SETTLE_PAUSE).await;
         }
     }
@@ -153,22 +170,22 @@ impl Attempt<'_> {
     async fn pause(&self, obstacle: &mut Option<String>) -> Result<()> {
         let session = self.session;
         self.advance(Phase::Draining, Phase::Paused).await?;
-        self.await_calls(true, WRITES_TIMEOUT.min(self.pause_max / 4)).await;
+        self.await_calls(Calls::Writes, WRITES_TIMEOUT.min(self.pause_max / 4)).await;
         self.advance(Phase::Paused, Phase::Sealed).await?;
         // A gateway acknowledges a change of the namespace only if it then sees an earlier phase.
         let fence = || async { Ok(session.ctx.data.fence_shards(&session.id, call_deadline()).await?) };
         join(session.retry_forever(fence), session.retry_forever(|| session.refresh())).await;
-        self.empty_marks(obstacle).await
+        self.copy_until_clean(obstacle).await
     }
 
-    async fn empty_marks(&self, obstacle: &mut Option<String>) -> Result<()> {
+    async fn copy_until_clean(&self, obstacle: &mut Option<String>) -> Result<()> {
         // A deposed leader may still mark an entity in a shard that was listed, and clear one in a shard that was not.
         let mut empty_listings = 0;
         while empty_listings < 2 {
-            let outcome = self.session.pass(true).await;
+            let outcome = self.session.pass(Urgency::Urgent).await;
             empty_listings = if outcome.as_ref().is_ok_and(|pass| pass.marks == 0) { empty_listings + 1 } else { 0 };
             *obstacle = outcome.map_or_else(|error| Some(error.to_string()), |pass| pass.obstacle);
-            self.session.check_findings(self.quiet_since)?;
+            self.session.check_blockers(self.quiet)?;
             if obstacle.is_some() {
                 sleep(SETTLE_PAUSE).await;
             }
@@ -177,15 +194,15 @@ impl Attempt<'_> {
     }
 
     /// Waits until the running nodes have no forwarded polls, or no writes, in flight.
-    async fn await_calls(&self, of_writes: bool, timeout: Duration) {
+    async fn await_calls(&self, calls: Calls, timeout: Duration) {
         let ask = AskGateway {
             namespace_id: self.session.id.clone(),
             meta_index: self.session.ctx.meta.view().index,
-            awaits_polls: !of_writes,
-            awaits_writes: of_writes,
+            awaits_polls: calls == Calls::Polls,
+            awaits_writes: calls == Calls::Writes,
             writers: Vec::new(),
         };
-        self.session.ask_gateways(ask, timeout).await;
+        self.session.ask_proxies(ask, timeout).await;
     }
 
     /// Commits the next phase. It is tried again after an unknown outcome, which a repetition settles.
@@ -199,6 +216,50 @@ impl Attempt<'_> {
     fn too_slow(&self, obstacle: Option<String>) -> Error {
         let reason = obstacle.map(|obstacle| format!(" ({obstacle})")).unwrap_or_default();
         let limit = self.pause_max;
-        Error::Failed(format!("the pause would be longer than {limit:?}{reason}; try again, or raise --max-pause"))
+        Error::Transient(format!("the pause would be longer than {limit:?}{reason}; try again, or raise --max-pause"))
+    }
+}
+
+/// Returns why a cutover must not go ahead: something cannot move, or a client has written directly while `quiet`.
+fn first_blocker(progress: &Progress, quiet: QuietPeriod) -> Option<Error> {
+    if let Some(refusal) = progress.refusal() {
+        return Some(Error::Refused { subject: refusal.subject.clone(), message: refusal.message.clone() });
+    }
+    let writer = progress.writers.iter().find(|writer| time_of(writer) >= quiet.since)?;
+    Some(Error::Permanent(format!(
+        "{} {}; point it at this cluster, wait {:?} (--quiet-for), then retry",
+        writer.subject, writer.message, quiet.length
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::migration::finding;
+
+    use super::*;
+    use crate::job::report::new_finding;
+
+    const QUIET: QuietPeriod = QuietPeriod { length: Duration::from_secs(30), since: 1_000 };
+
+    fn blocker_with(kind: finding::Kind, time: UnixNanos) -> Option<String> {
+        let findings = vec![new_finding(kind, "subject", "message", Some(time))];
+        let progress = Progress::resume(&Migration { findings, ..Migration::default() });
+        first_blocker(&progress, QUIET).map(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_refusal_blocks_a_cutover_and_a_note_or_a_difference_does_not() {
+        assert_eq!(blocker_with(finding::Kind::Refused, 0).unwrap(), "subject: message");
+        assert_eq!(blocker_with(finding::Kind::Note, QUIET.since), None);
+        assert_eq!(blocker_with(finding::Kind::Difference, QUIET.since), None);
+    }
+
+    #[test]
+    fn a_direct_write_blocks_a_cutover_only_within_the_quiet_period() {
+        assert_eq!(blocker_with(finding::Kind::DirectWriter, QUIET.since - 1), None);
+        assert_eq!(
+            blocker_with(finding::Kind::DirectWriter, QUIET.since).unwrap(),
+            "subject message; point it at this cluster, wait 30s (--quiet-for), then retry"
+        );
     }
 }

@@ -8,6 +8,7 @@
 
 mod copier;
 mod cutover;
+mod error;
 mod fingerprint;
 mod report;
 mod schedules;
@@ -36,11 +37,11 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use self::error::{Error, Result};
 pub use self::fingerprint::Writer;
 pub use self::schedules::undo_cutover_pause;
 use self::session::Session;
 pub use self::status::{sample, summary, warnings};
-use crate::source;
 use crate::temporal::Dialer;
 
 /// A change of a worker deployment marks the workflow id that is this and its name. Temporal's listing may lack it.
@@ -85,19 +86,6 @@ struct Assignment {
     started: prost_types::Timestamp,
     is_importing: bool,
 }
-
-/// Why a step has failed.
-#[derive(Debug, Clone, thiserror::Error)]
-enum Error {
-    /// The same step may succeed later.
-    #[error("{0}")]
-    Failed(String),
-    /// Something cannot move until the operator acts.
-    #[error("{subject}: {message}")]
-    Refused { subject: String, message: String },
-}
-
-type Result<T> = std::result::Result<T, Error>;
 
 impl Context {
     /// Runs the job until the node stops.
@@ -185,29 +173,6 @@ fn assignment(namespace: &Namespace) -> Option<Assignment> {
         started: migration.started.unwrap_or_default(),
         is_importing: phase.is_importing(),
     })
-}
-
-impl From<Rejection> for Error {
-    fn from(rejection: Rejection) -> Self {
-        Self::Failed(rejection.message)
-    }
-}
-
-impl From<source::Error> for Error {
-    fn from(error: source::Error) -> Self {
-        match error {
-            source::Error::Refused(finding) => {
-                Self::Refused { message: report::message_of(&finding), subject: finding.subject }
-            }
-            other => Self::Failed(other.to_string()),
-        }
-    }
-}
-
-impl From<tonic::Status> for Error {
-    fn from(status: tonic::Status) -> Self {
-        source::Error::Call(status).into()
-    }
 }
 
 fn call_deadline() -> Instant {

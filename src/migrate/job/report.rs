@@ -6,61 +6,73 @@ use std::time::Duration;
 
 use bristlecone_engine::metadata::migration::FINDINGS_MAX;
 use bristlecone_machine::time::{nanos, timestamp};
-use bristlecone_proto::migration::{Finding, Migration, Phase, Progress, finding};
+use bristlecone_proto::migration::{self, Finding, Migration, Phase, finding};
 use bristlecone_proto::node::migration_change::{Kind, Report};
 use bristlecone_proto::record::SourceFinding;
 use bristlecone_storage::runtime::UnixNanos;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
+use super::error::Backoff;
 use super::session::Session;
-use super::writers::Suspect;
-use super::{Error, RETRY, Result};
+use super::writers::UnconfirmedWrite;
+use super::{Error, Result};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Counting the copies scans them all, so it is followed by a pause of this multiple of its duration.
 const COUNT_PAUSE_FACTOR: u32 = 20;
 const COUNT_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// An error is reported once it has lasted longer than an election.
-const ERROR_GRACE: Duration = Duration::from_secs(3);
-/// A requested cutover is given up after this long with errors, so that it does not begin when nobody expects it.
-const CUTOVER_PATIENCE: Duration = Duration::from_secs(60);
-/// The most findings of one origin, which leaves room for the others.
+/// A transient error is reported once it has lasted longer than an election.
+const TRANSIENT_ERROR_GRACE: Duration = Duration::from_secs(3);
+/// A requested cutover is refused after this long with errors, so that it does not begin when nobody expects it.
+const CUTOVER_ERROR_TIMEOUT: Duration = Duration::from_secs(60);
+/// The most findings in each list of [`Progress`], which leaves room in the record for the other lists.
 pub(super) const LIST_MAX: usize = FINDINGS_MAX / 2;
 /// The most characters in a text of the record.
 const TEXT_MAX: usize = 600;
 
 /// The parts of a session that fail and recover independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Activity {
+pub(super) enum Operation {
+    /// The step that the migration's phase calls for.
     Step,
-    Sweep,
+    /// One call of [`Session::retry_forever`]. Each has its own number, so that the success of one does not hide the
+    /// error of another.
+    Retry(u64),
+    /// The search for direct writes after the cutover.
+    Watch,
+    /// The passes over the dirty markers.
     Copy,
 }
 
-/// What a session has to report.
+/// A session's counts, findings and errors, which it writes to the migration's record.
 #[derive(Debug, Default)]
-pub(super) struct Board {
-    pub progress: Progress,
+pub(super) struct Progress {
+    pub counts: migration::Progress,
     /// From the latest check of the namespace as a whole.
     pub checked: Vec<Finding>,
-    /// From the latest pass over the marks.
+    /// From the latest pass over the dirty markers.
     pub refused: Vec<Finding>,
     /// From the latest verification.
     pub differences: Vec<Finding>,
     /// The latest write of each direct writer, the most recent first.
     pub writers: Vec<Finding>,
     /// The writes that may be direct, by their fingerprints.
-    pub suspects: BTreeMap<[u64; 2], Suspect>,
-    /// The latest error of each activity, and since when it has been failing.
-    errors: BTreeMap<Activity, (String, Instant)>,
+    pub unconfirmed_writes: BTreeMap<[u64; 2], UnconfirmedWrite>,
+    /// The latest error of each operation, and since when the operation has been failing.
+    errors: BTreeMap<Operation, (Error, Instant)>,
+    /// The number of the latest [`Operation::Retry`].
+    last_retry: u64,
 }
 
-impl Board {
+/// Removes an operation's error when the operation succeeds or is canceled.
+struct ErrorGuard<'a>(&'a Session<'a>, Operation);
+
+impl Progress {
     /// Takes over what an earlier leader has reported.
     pub fn resume(migration: &Migration) -> Self {
         let of = |kind: finding::Kind| migration.findings.iter().filter(|it| it.kind() == kind).cloned().collect();
         Self {
-            progress: migration.progress.clone().unwrap_or_default(),
+            counts: migration.progress.clone().unwrap_or_default(),
             checked: of(finding::Kind::Note),
             refused: of(finding::Kind::Refused),
             differences: of(finding::Kind::Difference),
@@ -69,35 +81,51 @@ impl Board {
         }
     }
 
-    /// Returns something that cannot move.
+    /// Returns the first finding about something that cannot move.
     pub fn refusal(&self) -> Option<&Finding> {
         self.checked.iter().chain(&self.refused).find(|finding| finding.kind() == finding::Kind::Refused)
     }
 
-    fn error_older_than(&self, age: Duration) -> Option<String> {
-        self.errors.values().find(|(_, since)| since.elapsed() >= age).map(|(error, _)| error.clone())
+    /// Stores an operation's error. Returns whether it is news: the first error, or the first permanent one.
+    fn add_error(&mut self, operation: Operation, error: &Error) -> bool {
+        let is_news = self.errors.is_empty() || (!error.is_transient() && self.permanent_error().is_none());
+        let since = self.errors.get(&operation).map_or_else(Instant::now, |(_, since)| *since);
+        self.errors.insert(operation, (error.clone(), since));
+        is_news
+    }
+
+    fn permanent_error(&self) -> Option<&Error> {
+        self.errors.values().map(|(error, _)| error).find(|error| !error.is_transient())
+    }
+
+    fn error_older_than(&self, age: Duration) -> Option<&Error> {
+        self.errors.values().find(|(_, since)| since.elapsed() >= age).map(|(error, _)| error)
     }
 
     fn report(&self) -> Report {
-        let error = self.error_older_than(ERROR_GRACE).unwrap_or_default();
-        let runs_total = self.progress.runs_total.max(self.progress.runs_copied);
-        let schedules_total = self.progress.schedules_total.max(self.progress.schedules_copied);
+        let error = self.permanent_error().or_else(|| self.error_older_than(TRANSIENT_ERROR_GRACE));
+        let counts = migration::Progress {
+            error: error.map(|error| shortened(&error.to_string())).unwrap_or_default(),
+            runs_total: self.counts.runs_total.max(self.counts.runs_copied),
+            schedules_total: self.counts.schedules_total.max(self.counts.schedules_copied),
+            ..self.counts.clone()
+        };
         let lists = [&self.checked, &self.refused, &self.writers, &self.differences];
         let mut findings: Vec<Finding> = lists.into_iter().flatten().cloned().collect();
         findings.sort_by_key(|finding| finding.kind);
         findings.truncate(FINDINGS_MAX);
-        Report { progress: Some(Progress { error, runs_total, schedules_total, ..self.progress.clone() }), findings }
+        Report { progress: Some(counts), findings }
     }
 }
 
 impl Session<'_> {
-    /// Reports every two seconds.
+    /// Reports every two seconds, and at once after a new permanent error.
     pub async fn keep_reporting(&self) -> Infallible {
         let mut next_count = Instant::now();
         loop {
-            sleep(REPORT_INTERVAL).await;
+            let is_periodic = timeout(REPORT_INTERVAL, self.report_due.notified()).await.is_err();
             let began = Instant::now();
-            if began >= next_count && self.migration().phase() == Phase::Copying {
+            if is_periodic && began >= next_count && self.migration().phase() == Phase::Copying {
                 self.count_copies().await;
                 next_count = Instant::now() + (began.elapsed() * COUNT_PAUSE_FACTOR).min(COUNT_PAUSE_MAX);
             }
@@ -112,50 +140,68 @@ impl Session<'_> {
 
     /// Writes the progress and the findings to the record, if they have changed.
     pub async fn report(&self) -> Result<()> {
-        // After a failure, the next report has the suspects checked again.
+        // If this fails, the writes stay unconfirmed until the next report.
         drop(self.confirm_writers().await);
         let migration = self.migration();
         let (report, lasting_error) = {
-            let board = self.board.lock();
-            (board.report(), board.error_older_than(CUTOVER_PATIENCE))
+            let progress = self.progress.lock();
+            (progress.report(), progress.error_older_than(CUTOVER_ERROR_TIMEOUT).map(Error::to_string))
         };
         if (&report.progress, &report.findings) != (&migration.progress, &migration.findings) {
             self.change(migration.attempt, Kind::Report(report)).await?;
         }
         let is_requested = migration.cutover.as_ref().is_some_and(|cutover| cutover.finished.is_none());
         match lasting_error.filter(|_| is_requested && migration.phase() == Phase::Copying) {
-            Some(error) => self.change(migration.attempt, Kind::RefuseCutover(error)).await,
+            Some(error) => self.change(migration.attempt, Kind::RefuseCutover(shortened(&error))).await,
             None => Ok(()),
         }
     }
 
-    /// Records that an activity has failed, or with `None` that it has succeeded.
-    pub fn note(&self, activity: Activity, error: Option<&Error>) {
-        let mut board = self.board.lock();
-        let known = board.errors.remove(&activity);
-        let Some(error) = error else { return };
-        if known.is_none() {
-            tracing::info!(namespace = self.name, ?activity, %error, "a step of a migration failed; will retry");
+    /// Records that an operation has failed, or with `None` that it has succeeded.
+    pub fn record_outcome(&self, operation: Operation, error: Option<&Error>) {
+        let mut progress = self.progress.lock();
+        match error {
+            None => drop(progress.errors.remove(&operation)),
+            Some(error) if !progress.add_error(operation, error) => {}
+            Some(error) if error.is_transient() => {
+                tracing::info!(namespace = self.name, ?operation, %error, "a step of a migration failed; will retry");
+            }
+            Some(error) => {
+                tracing::warn!(namespace = self.name, ?operation, %error, "a migration is blocked by an error");
+                self.report_due.notify_one();
+            }
         }
-        let since = known.map_or_else(Instant::now, |(_, since)| since);
-        board.errors.insert(activity, (shortened(&error.to_string()), since));
     }
 
-    /// Repeats a step of a sweep until it succeeds, so that a long sweep never has to start over.
+    /// Repeats a step until it succeeds, so that a long sweep never has to start over. After a permanent error, this
+    /// waits for the operator to fix the cause; see [`Backoff`].
     pub async fn retry_forever<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> T {
+        let (guard, mut backoff) = (self.begin_retries(), Backoff::new());
         loop {
-            let outcome = Box::pin(attempt()).await;
-            self.note(Activity::Sweep, outcome.as_ref().err());
-            if let Ok(value) = outcome {
-                return value;
-            }
-            sleep(RETRY.pause_after(1)).await;
+            let error = match Box::pin(attempt()).await {
+                Ok(value) => return value,
+                Err(error) => error,
+            };
+            self.record_outcome(guard.1, Some(&error));
+            backoff.pause(&error).await;
         }
+    }
+
+    fn begin_retries(&self) -> ErrorGuard<'_> {
+        let mut progress = self.progress.lock();
+        progress.last_retry += 1;
+        ErrorGuard(self, Operation::Retry(progress.last_retry))
+    }
+}
+
+impl Drop for ErrorGuard<'_> {
+    fn drop(&mut self) {
+        self.0.record_outcome(self.1, None);
     }
 }
 
 /// Returns a finding of limited size. Only one about an event has a `time`, so the others stay equal.
-pub(super) fn found(kind: finding::Kind, subject: &str, message: &str, time: Option<UnixNanos>) -> Finding {
+pub(super) fn new_finding(kind: finding::Kind, subject: &str, message: &str, time: Option<UnixNanos>) -> Finding {
     Finding { kind: kind.into(), subject: shortened(subject), message: shortened(message), time: time.map(timestamp) }
 }
 
@@ -172,4 +218,40 @@ pub(super) fn message_of(finding: &SourceFinding) -> String {
 /// Cuts a text to the length that the record may have.
 pub(super) fn shortened(text: &str) -> String {
     text.chars().take(TEXT_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(progress: &Progress) -> String {
+        progress.report().progress.unwrap().error
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transient_error_is_shown_once_it_lasts_and_a_permanent_one_at_once() {
+        let (mut progress, down) = (Progress::default(), Error::Transient("down".into()));
+        assert!(progress.add_error(Operation::Step, &down));
+        assert_eq!(shown(&progress), "");
+        tokio::time::advance(TRANSIENT_ERROR_GRACE).await;
+        assert!(!progress.add_error(Operation::Step, &down));
+        assert_eq!(shown(&progress), "down");
+
+        let denied = Error::Permanent("denied".into());
+        assert!(progress.add_error(Operation::Copy, &denied));
+        assert!(!progress.add_error(Operation::Retry(1), &denied));
+        assert_eq!(shown(&progress), "denied");
+    }
+
+    #[test]
+    fn a_full_report_keeps_the_blockers() {
+        let list = |kind| vec![new_finding(kind, "workflow a", "", None); LIST_MAX];
+        let progress = Progress {
+            checked: list(finding::Kind::Note),
+            refused: list(finding::Kind::Refused),
+            writers: list(finding::Kind::DirectWriter),
+            ..Progress::default()
+        };
+        assert_eq!(progress.report().findings, [progress.refused, progress.writers].concat());
+    }
 }

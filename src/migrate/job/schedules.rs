@@ -55,27 +55,38 @@ const IDENTITY: &str = "bristlecone-migrate";
 /// The most schedules in a namespace. Their ids are held in memory.
 const SCHEDULES_MAX: usize = 200_000;
 
+/// A selection of schedules.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Schedules {
+    /// Those that Temporal or this cluster lists.
+    All,
+    /// Those that only one of the two lists.
+    Unpaired,
+}
+
 impl Session<'_> {
-    /// Returns the schedules that either side lists, or with `only_unpaired` those that only one does. Temporal's
-    /// listing lacks the newest ones, and the deleted ones.
-    pub async fn schedules(&self, only_unpaired: bool) -> Result<Vec<EntityId>> {
+    /// Returns a selection of schedules. Temporal's listing lags, so it may lack the newest ones.
+    pub async fn schedules(&self, which: Schedules) -> Result<Vec<EntityId>> {
         let (source, mut theirs, mut token) = (self.source().await?, BTreeSet::new(), Some(Bytes::new()));
         while let Some(position) = token {
             let page = source.list_schedules(position).await?;
             theirs.extend(page.items);
             if theirs.len() > SCHEDULES_MAX {
-                return Err(Error::Failed(format!("the namespace has more than {SCHEDULES_MAX} schedules")));
+                return Err(Error::Permanent(format!("the namespace has more than {SCHEDULES_MAX} schedules")));
             }
             token = Some(page.next).filter(|next| !next.is_empty());
         }
-        self.board.lock().progress.schedules_total = theirs.len() as u64;
+        self.progress.lock().counts.schedules_total = theirs.len() as u64;
         let (mut ours, mut after) = (BTreeSet::new(), Some(Bytes::new()));
         while let Some(position) = after {
             let (copies, next) = self.copies(Copies::Schedules, position).await?;
             ours.extend(copies.iter().map(|copy| EntityKind::decode(&copy.workflow_id).1.to_owned()));
             after = next;
         }
-        let ids: BTreeSet<String> = if only_unpaired { &theirs ^ &ours } else { &theirs | &ours };
+        let ids: BTreeSet<String> = match which {
+            Schedules::All => &theirs | &ours,
+            Schedules::Unpaired => &theirs ^ &ours,
+        };
         Ok(ids.iter().map(|id| self.entity(EntityKind::Schedule, id)).collect())
     }
 
@@ -103,7 +114,7 @@ impl Session<'_> {
         if let Some((info, processed)) = description.info.as_mut().zip(processed) {
             info.update_time = info.update_time.map(|time| timestamp(nanos(&time).clamp(0, processed.max(0))));
         }
-        // A schedule skips a time that was due before `processed`, even if its jitter delays it until afterwards.
+        // A schedule skips a time that was due before `processed`, even if its jitter deferrals it until afterwards.
         let before_delayed = match processed.filter(|_| jitter(&description) > 0) {
             Some(time) => Some(timestamp(first_missed(&source, id, &description, time).await? - NANOS_PER_MS)),
             None => None,
@@ -128,7 +139,8 @@ impl Session<'_> {
 
     /// Resumes the schedules that a cutover paused, and records that.
     pub async fn resume_schedules(&self, attempt: u64) -> Result<()> {
-        let resumptions = stream::iter(self.schedules(false).await?).map(|entity| self.resume_schedule(entity));
+        let resumptions =
+            stream::iter(self.schedules(Schedules::All).await?).map(|entity| self.resume_schedule(entity));
         resumptions.buffer_unordered(URGENT_CONCURRENCY).try_collect::<()>().await?;
         self.change(attempt, Kind::ResumedSchedules(Done {})).await
     }
@@ -178,7 +190,7 @@ impl Session<'_> {
                 return Ok(());
             }
         }
-        Err(Error::Failed(format!("Temporal has not resumed schedule {id} yet")))
+        Err(Error::Transient(format!("Temporal has not resumed schedule {id} yet")))
     }
 
     async fn patch(
@@ -236,7 +248,7 @@ impl Session<'_> {
         let mut missing = Vec::new();
         for action in info.recent_actions {
             let Some(run) = action.start_workflow_result else { continue };
-            let is_recent = action.actual_time.is_some_and(|time| nanos(&time) >= self.horizon());
+            let is_recent = action.actual_time.is_some_and(|time| nanos(&time) >= self.listed_before());
             let entity = self.entity(EntityKind::Workflow, &run.workflow_id);
             if is_recent && !self.inspect(&entity, &run.run_id).await?.exists {
                 missing.push(Relative { workflow_id: run.workflow_id, run_id: run.run_id });
@@ -340,7 +352,7 @@ async fn limit_backfill(
         return Ok((0, first - NANOS_PER_MS));
     }
     let times = matching_times(source, schedule_id, first - NANOS_PER_MS, last).await?;
-    // The jitter may come back before the backfill ends, and then delays a time until just before the next.
+    // The jitter may come back before the backfill ends, and then deferrals a time until just before the next.
     Ok((count.min(times.len()), times.get(count).map_or(last, |next| next - NANOS_PER_MS)))
 }
 
@@ -394,4 +406,47 @@ fn state_of(description: &DescribeScheduleResponse) -> ScheduleState {
 fn last_action(description: &DescribeScheduleResponse) -> UnixNanos {
     let actions = description.info.iter().flat_map(|info| &info.recent_actions);
     actions.filter_map(|action| action.schedule_time.as_ref().map(nanos)).max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleInfo};
+
+    use super::*;
+
+    const SECOND: i64 = 1_000 * NANOS_PER_MS;
+
+    fn described(state: ScheduleState) -> DescribeScheduleResponse {
+        DescribeScheduleResponse {
+            schedule: Some(Schedule { state: Some(state), ..Schedule::default() }),
+            info: Some(ScheduleInfo { future_action_times: vec![timestamp(60 * SECOND)], ..ScheduleInfo::default() }),
+            ..DescribeScheduleResponse::default()
+        }
+    }
+
+    #[test]
+    fn undoing_a_pause_restores_the_state_and_skips_no_time() {
+        let before = ScheduleState { notes: "owner (a): b".into(), ..ScheduleState::default() };
+        for (now, processed) in [(50 * SECOND, 50 * SECOND), (70 * SECOND, 60 * SECOND - NANOS_PER_MS)] {
+            let (notes, _) = pause_notes(&described(before.clone()), now).unwrap();
+            let mut state = ScheduleState { paused: true, notes, ..ScheduleState::default() };
+            assert_eq!(undo_cutover_pause(&mut state), Some((processed, false)));
+            assert_eq!(state, before);
+        }
+    }
+
+    #[test]
+    fn a_schedule_that_its_owner_paused_is_neither_paused_again_nor_resumed() {
+        let mut state = ScheduleState { paused: true, notes: "maintenance".into(), ..ScheduleState::default() };
+        assert_eq!(pause_notes(&described(state.clone()), SECOND), None);
+        assert_eq!(undo_cutover_pause(&mut state), None);
+        assert!(state.paused);
+    }
+
+    #[test]
+    fn the_notes_of_each_resume_step_parse_only_as_that_step() {
+        let text = notes(RESUMING, [SECOND, 2 * SECOND], 3 * SECOND, "owner (a): b");
+        assert_eq!(parse_notes(RESUMING, &text), Some(([SECOND, 2 * SECOND], 3 * SECOND, "owner (a): b")));
+        assert_eq!(parse_notes(RESUMED, &text), None);
+    }
 }

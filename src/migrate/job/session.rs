@@ -13,13 +13,13 @@ use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::record::Namespace;
 use bristlecone_storage::runtime::UnixNanos;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::sync::{Notify, Semaphore};
 
-use super::copier::{Delay, URGENT_CONCURRENCY};
-use super::report::{Activity, Board};
-use super::{Assignment, Context, Error, RETRY, Result, call_deadline};
-use crate::source::{Metadata, Source};
+use super::copier::{Deferral, URGENT_CONCURRENCY};
+use super::error::Backoff;
+use super::report::{Operation, Progress};
+use super::{Assignment, Context, Error, Result, call_deadline};
+use crate::source::{Api, Metadata, Source};
 use crate::temporal::Client;
 use crate::throttled::{Throttled, User};
 
@@ -33,14 +33,26 @@ pub(super) struct Session<'a> {
     pub name: String,
     /// The permits are KiB of history.
     pub memory: &'a Semaphore,
-    pub board: Mutex<Board>,
+    pub progress: Mutex<Progress>,
+    /// Wakes [`Self::keep_reporting`] early.
+    pub report_due: Notify,
     /// The marked entities that are left alone for a while, by encoded id.
-    pub delays: Mutex<BTreeMap<String, Delay>>,
+    pub deferrals: Mutex<BTreeMap<String, Deferral>>,
     /// When the last complete listing of closed runs began.
     pub closed_listed: Mutex<Option<UnixNanos>>,
     assignment: Assignment,
     source: Mutex<Option<Source>>,
-    metadata_turn: tokio::sync::Mutex<()>,
+    metadata_lock: tokio::sync::Mutex<()>,
+}
+
+/// What a session does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    RollBack,
+    ResumeSchedules,
+    CopyAndCutOver,
+    Watch,
+    Idle,
 }
 
 impl<'a> Session<'a> {
@@ -50,24 +62,27 @@ impl<'a> Session<'a> {
             id: namespace.id.clone(),
             name: namespace.name.clone(),
             memory,
-            board: Mutex::new(namespace.migration.as_deref().map(Board::resume).unwrap_or_default()),
-            delays: Mutex::default(),
+            progress: Mutex::new(namespace.migration.as_deref().map(Progress::resume).unwrap_or_default()),
+            report_due: Notify::new(),
+            deferrals: Mutex::default(),
             closed_listed: Mutex::default(),
             assignment,
             source: Mutex::default(),
-            metadata_turn: tokio::sync::Mutex::default(),
+            metadata_lock: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Takes the step that the record calls for, again and again.
+    /// Takes one step after another, as the migration's record calls for them.
     pub async fn drive(&self) -> Infallible {
-        // Why this leader gives up the cutover that it has begun.
+        // Why the cutover that this leader has begun must be rolled back.
         let mut failure = None;
+        let mut backoff = Backoff::new();
         loop {
             let outcome = Box::pin(self.step(&mut failure)).await;
-            self.note(Activity::Step, outcome.as_ref().err());
-            if outcome.is_err() {
-                sleep(RETRY.pause_after(1)).await;
+            self.record_outcome(Operation::Step, outcome.as_ref().err());
+            match outcome {
+                Ok(()) => backoff = Backoff::new(),
+                Err(error) => backoff.pause(&error).await,
             }
         }
     }
@@ -75,13 +90,14 @@ impl<'a> Session<'a> {
     async fn step(&self, failure: &mut Option<String>) -> Result<()> {
         self.ctx.meta.catch_up().await?;
         let migration = self.migration();
-        if migration.phase().is_cutting_over() {
-            return self.roll_back(&migration, failure.clone()).await;
+        let step = next_step(&migration);
+        if step != Step::RollBack {
+            *failure = None;
         }
-        *failure = None;
-        match migration.phase() {
-            _ if migration.has_paused_schedules => self.resume_schedules(migration.attempt).await,
-            Phase::Copying => {
+        match step {
+            Step::RollBack => self.roll_back(&migration, failure.clone()).await,
+            Step::ResumeSchedules => self.resume_schedules(migration.attempt).await,
+            Step::CopyAndCutOver => {
                 let compared = tokio::select! {
                     biased;
                     never = Box::pin(self.keep_copying()) => match never {},
@@ -90,8 +106,8 @@ impl<'a> Session<'a> {
                 *failure = Box::pin(self.cut_over(compared)).await?;
                 Ok(())
             }
-            Phase::Watching => Box::pin(self.watch(&migration)).await,
-            _ => std::future::pending().await,
+            Step::Watch => Box::pin(self.watch(&migration)).await,
+            Step::Idle => std::future::pending().await,
         }
     }
 
@@ -113,7 +129,7 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the time before which everything that happened is in Temporal's listings, and so in any copy.
-    pub fn horizon(&self) -> UnixNanos {
+    pub fn listed_before(&self) -> UnixNanos {
         self.started().saturating_sub(LAG_NANOS_MAX)
     }
 
@@ -137,10 +153,13 @@ impl<'a> Session<'a> {
         let known = self.source.lock().clone();
         let source = match known {
             Some(known) => known.refresh().await?,
-            None => Source::open(self.connect()?, self.assignment.options.uses_public_api).await?,
+            None => {
+                let api = if self.assignment.options.uses_public_api { Api::Public } else { Api::Admin };
+                Source::open(self.connect()?, api).await?
+            }
         };
         if source.namespace_id() != self.id {
-            return Err(Error::Failed("Temporal now has another namespace of this name; abort the migration".into()));
+            return Err(Error::Permanent("the namespace was recreated in Temporal; abort the migration".into()));
         }
         let ours = self.ctx.meta.view().namespace_by_id(&self.id).map(|entry| entry.record.clone()).unwrap_or_default();
         let mut wanted = ours.clone();
@@ -155,7 +174,7 @@ impl<'a> Session<'a> {
     /// Copies worker deployments or the configurations of task queues.
     pub async fn copy_metadata(&self, part: Metadata<'_>) -> Result<()> {
         // They have no version, so an older reading must not be written after a newer one.
-        let _turn = self.metadata_turn.lock().await;
+        let _lock = self.metadata_lock.lock().await;
         let (source, view) = (self.source().await?, self.ctx.meta.view());
         for change in source.metadata_changes(&view, part).await? {
             Box::pin(self.ctx.meta.call(change, call_deadline())).await?;
@@ -172,5 +191,36 @@ impl<'a> Session<'a> {
         let connection = self.ctx.dialer.dial(&self.assignment.endpoint)?;
         let user = User::Job(self.ctx.meta.clone(), self.id.clone());
         Ok(Client::new(Arc::new(Throttled::new(connection, self.assignment.options.rate, user)), &self.name))
+    }
+}
+
+/// Chooses the next step. A cutover runs within one step, so one that the record shows between steps was interrupted.
+fn next_step(migration: &Migration) -> Step {
+    match migration.phase() {
+        phase if phase.is_cutting_over() => Step::RollBack,
+        _ if migration.has_paused_schedules => Step::ResumeSchedules,
+        Phase::Copying => Step::CopyAndCutOver,
+        Phase::Watching => Step::Watch,
+        _ => Step::Idle,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_cutover_is_rolled_back_and_its_schedules_are_resumed_before_anything_else() {
+        let running = |phase: Phase| Migration { phase: phase.into(), ..Migration::default() };
+        let paused = |phase| Migration { has_paused_schedules: true, ..running(phase) };
+        for phase in [Phase::Preparing, Phase::Draining, Phase::Paused, Phase::Sealed] {
+            assert_eq!(next_step(&paused(phase)), Step::RollBack);
+        }
+        for phase in [Phase::Copying, Phase::Discarding, Phase::Forwarding] {
+            assert_eq!(next_step(&paused(phase)), Step::ResumeSchedules);
+        }
+        assert_eq!(next_step(&running(Phase::Copying)), Step::CopyAndCutOver);
+        assert_eq!(next_step(&running(Phase::Watching)), Step::Watch);
+        assert_eq!(next_step(&running(Phase::Forwarding)), Step::Idle);
     }
 }

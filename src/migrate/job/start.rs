@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Context, summary};
-use crate::source::{self, Source};
+use crate::source::{self, Api, Source};
 use crate::temporal::Client;
 
 /// The default of `Options.rate`: a fifth of what one of Temporal's frontends allows by default.
@@ -49,11 +49,11 @@ impl Context {
                     "cannot copy namespace {name} from Temporal at {address}: {problem}"
                 ))
             };
-            let source =
-                timeout_at(deadline, Source::open(Client::new(connection, &request.namespace), request.public_api))
-                    .await
-                    .map_err(|_| unreadable("it did not respond in time".into()))?
-                    .map_err(|error: source::Error| unreadable(error.to_string()))?;
+            let api = if request.public_api { Api::Public } else { Api::Admin };
+            let source = timeout_at(deadline, Source::open(Client::new(connection, &request.namespace), api))
+                .await
+                .map_err(|_| unreadable("it did not respond in time".into()))?
+                .map_err(|error: source::Error| unreadable(error.to_string()))?;
             let running = local.as_ref().filter(|local| local.migration_phase().is_importing());
             let known_rate = running.and_then(|local| Some(local.migration.as_ref()?.options?.rate));
             let rate = if request.rate == 0 { known_rate.unwrap_or(RATE_DEFAULT) } else { request.rate };
@@ -65,7 +65,7 @@ impl Context {
                 ..source.namespace().clone()
             };
             let replaces = match local.filter(|local| local.id != namespace.id) {
-                Some(local) => self.retire(local, deadline).await?,
+                Some(local) => self.delete_if_empty(local, deadline).await?,
                 None => String::new(),
             };
             let begin = Kind::Begin(Begin { namespace: Some(namespace), replaces });
@@ -74,7 +74,7 @@ impl Context {
     }
 
     /// Deletes a namespace if it is empty, and returns its id. A write that races with this keeps the namespace.
-    async fn retire(&self, mut namespace: Namespace, deadline: Instant) -> Result<String, Rejection> {
+    async fn delete_if_empty(&self, mut namespace: Namespace, deadline: Instant) -> Result<String, Rejection> {
         let (id, name) = (namespace.id.clone(), namespace.name.clone());
         let in_use = || {
             reply::failed_precondition(format!(

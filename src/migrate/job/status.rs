@@ -115,3 +115,34 @@ fn late_write(migration: &Migration, now: UnixNanos) -> Option<&Finding> {
     let since = now.saturating_sub(LATE_WRITE_NANOS);
     migration.findings.iter().find(|it| is_local && it.kind() == Kind::DirectWriter && time_of(it) > since)
 }
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::migration::Progress;
+
+    use super::*;
+    use crate::job::report::new_finding;
+
+    fn migration(phase: Phase, kind: Kind) -> Migration {
+        let findings = vec![new_finding(kind, "workflow a", "reason", Some(1))];
+        Migration { phase: phase.into(), findings, ..Migration::default() }
+    }
+
+    #[test]
+    fn an_error_or_a_refusal_blocks_only_an_unfinished_migration() {
+        let refused = migration(Phase::Copying, Kind::Refused);
+        assert_eq!(obstacle(&refused).unwrap(), "workflow a: reason");
+        let progress = Some(Progress { error: "denied".into(), ..Progress::default() });
+        assert_eq!(obstacle(&Migration { progress, ..refused }).unwrap(), "denied");
+        assert_eq!(obstacle(&migration(Phase::Copying, Kind::DirectWriter)), None);
+        assert_eq!(obstacle(&migration(Phase::Completed, Kind::Refused)), None);
+    }
+
+    #[test]
+    fn a_direct_write_is_late_for_a_day_after_the_cutover() {
+        let completed = migration(Phase::Completed, Kind::DirectWriter);
+        assert!(late_write(&completed, LATE_WRITE_NANOS).is_some());
+        assert!(late_write(&completed, LATE_WRITE_NANOS + 1).is_none());
+        assert!(late_write(&migration(Phase::Copying, Kind::DirectWriter), 1).is_none());
+    }
+}

@@ -20,8 +20,9 @@ use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::copier::URGENT_CONCURRENCY;
-use super::report::{LIST_MAX, found, message_of};
+use super::copier::{URGENT_CONCURRENCY, Urgency};
+use super::report::{LIST_MAX, message_of, new_finding};
+use super::schedules::Schedules;
 use super::session::{LAG_NANOS_MAX, Session};
 use super::{Error, Result, call_deadline};
 use crate::source::{Listed, Listing, Metadata};
@@ -51,17 +52,26 @@ pub(super) enum Copies {
     Schedules,
 }
 
+/// How many runs of a listing are expected to have a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expect {
+    /// Almost none, as in the first sweep. Importing a few runs twice costs less than looking each one up first.
+    NoneCopied,
+    /// Each run is looked up before it is read from Temporal.
+    SomeCopied,
+}
+
 impl Session<'_> {
     /// Sweeps now and then, and serves the requests for a verification, until a cutover is requested.
     pub async fn sweep_until_cutover(&self) -> Compared {
         loop {
             let (migration, began, timer) = (self.migration(), self.ctx.clock.wall(), Instant::now());
             // A request needs a sweep that began after it, so it does not wait for this one.
-            let yields = !has_request(&migration) && self.board.lock().progress.is_first_pass_done;
+            let is_interruptible = !has_request(&migration) && self.progress.lock().counts.is_first_pass_done;
             tokio::select! {
                 biased;
                 () = self.sweep() => {}
-                () = self.requested(), if yields => continue,
+                () = self.requested(), if is_interruptible => continue,
             }
             let pause = (timer.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN);
             if let Some(request) = migration.verification.as_ref().filter(|request| request.finished.is_none()) {
@@ -83,8 +93,9 @@ impl Session<'_> {
 
     async fn sweep(&self) {
         let began = self.ctx.clock.wall();
-        let is_first = !self.board.lock().progress.is_first_pass_done;
-        let is_empty = is_first && self.board.lock().progress.runs_copied == 0;
+        let is_first = !self.progress.lock().counts.is_first_pass_done;
+        let has_copies = !is_first || self.progress.lock().counts.runs_copied > 0;
+        let expect = if has_copies { Expect::SomeCopied } else { Expect::NoneCopied };
         self.retry_forever(|| self.refresh()).await;
         self.count_runs().await;
         // Temporal's listings do not show that an open run has changed, or that a run was deleted.
@@ -101,24 +112,23 @@ impl Session<'_> {
             after = next;
         }
         // In this order, a run that closes meanwhile is in at least one listing.
-        self.copy_listed(Listing::Open, compared, is_empty).await;
+        self.copy_listed(Listing::Open, compared, expect).await;
         let since = self.closed_listed.lock().map(|time| timestamp(time.saturating_sub(LAG_NANOS_MAX)));
-        self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince), BTreeSet::new(), is_empty).await;
+        self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince), BTreeSet::new(), expect).await;
         *self.closed_listed.lock() = Some(began);
         // A cutover copies all of them again.
-        self.mark_schedules(true).await;
+        self.mark_schedules(Schedules::Unpaired).await;
         self.retry_forever(|| self.check_namespace()).await;
         if is_first {
-            self.retry_forever(|| self.pass(false)).await;
+            self.retry_forever(|| self.pass(Urgency::Background)).await;
         }
         self.count_copies().await;
-        self.board.lock().progress.is_first_pass_done = true;
+        self.progress.lock().counts.is_first_pass_done = true;
     }
 
-    /// Copies the listed runs that the copy lacks, or has as open although they are closed. Skips those whose ids
-    /// have the hashes `compared`. If the copy `is_empty`, or nearly so, importing a run twice costs less than asking
-    /// for each one first.
-    pub async fn copy_listed(&self, listing: Listing, compared: BTreeSet<u128>, is_empty: bool) {
+    /// Copies the listed runs that the copy lacks, or has as open although they are closed. Skips those whose run ids
+    /// have their hashes in `compared`.
+    pub async fn copy_listed(&self, listing: Listing, compared: BTreeSet<u128>, expect: Expect) {
         let mut token = Some(Bytes::new());
         while let Some(position) = token {
             let (runs, next) = self.retry_forever(|| self.listed(listing, position.clone())).await;
@@ -126,16 +136,16 @@ impl Session<'_> {
             for run in runs.into_iter().filter(|run| !compared.contains(&xxh3_128(run.run_id.as_bytes()))) {
                 by_workflow.entry(run.workflow_id.clone()).or_default().push(run);
             }
-            let copy = |(id, runs)| self.copy_missing(id, runs, is_empty);
+            let copy = |(id, runs)| self.copy_missing(id, runs, expect);
             stream::iter(by_workflow).for_each_concurrent(self.concurrency(), copy).await;
             token = next;
         }
     }
 
-    async fn copy_missing(&self, workflow_id: String, runs: Vec<Listed>, is_empty: bool) {
+    async fn copy_missing(&self, workflow_id: String, runs: Vec<Listed>, expect: Expect) {
         let entity = self.entity(EntityKind::Workflow, &workflow_id);
         for (index, run) in runs.into_iter().enumerate() {
-            let known = if is_empty && index == 0 {
+            let known = if expect == Expect::NoneCopied && index == 0 {
                 ImportProgress { next_event_id: 1, ..ImportProgress::default() }
             } else {
                 self.retry_forever(|| self.inspect(&entity, &run.run_id)).await
@@ -148,8 +158,8 @@ impl Session<'_> {
 
     /// Marks the [schedules](Self::schedules). They have no version, so only a mark keeps an older copy from replacing
     /// a newer one.
-    pub async fn mark_schedules(&self, only_unpaired: bool) {
-        let schedules = self.retry_forever(|| self.schedules(only_unpaired)).await;
+    pub async fn mark_schedules(&self, which: Schedules) {
+        let schedules = self.retry_forever(|| self.schedules(which)).await;
         let mark = |entity: EntityId| async move { self.retry_forever(|| self.mark(&entity, Vec::new())).await };
         stream::iter(schedules).for_each_concurrent(URGENT_CONCURRENCY, mark).await;
     }
@@ -167,17 +177,17 @@ impl Session<'_> {
         let mut checked = Vec::new();
         match self.copy_metadata(Metadata::All).await {
             Err(Error::Refused { subject, message }) => {
-                checked.push(found(finding::Kind::Refused, &subject, &message, None));
+                checked.push(new_finding(finding::Kind::Refused, &subject, &message, None));
             }
             outcome => outcome?,
         }
         for it in self.source().await?.check().await? {
             let kind = if it.is_blocking { finding::Kind::Refused } else { finding::Kind::Note };
-            checked.push(found(kind, &it.subject, &message_of(&it), None));
+            checked.push(new_finding(kind, &it.subject, &message_of(&it), None));
         }
         checked.sort_by_key(|finding| finding.kind);
         checked.truncate(LIST_MAX);
-        self.board.lock().checked = checked;
+        self.progress.lock().checked = checked;
         Ok(())
     }
 
@@ -187,7 +197,7 @@ impl Session<'_> {
         if let (Ok(open), Ok(closed)) =
             (source.count_runs(Listing::Open).await, source.count_runs(Listing::Closed).await)
         {
-            self.board.lock().progress.runs_total = open + closed;
+            self.progress.lock().counts.runs_total = open + closed;
         }
     }
 
@@ -200,7 +210,7 @@ impl Session<'_> {
     /// Updates the number of copies, if all shards respond.
     pub async fn count_copies(&self) {
         if let (Ok(runs), Ok(schedules)) = (self.count(Copies::Runs).await, self.count(Copies::Schedules).await) {
-            let progress = &mut self.board.lock().progress;
+            let progress = &mut self.progress.lock().counts;
             (progress.runs_copied, progress.schedules_copied) = (runs, schedules);
         }
     }
@@ -231,5 +241,5 @@ fn filter(which: Copies) -> Result<Filter> {
             format!("WorkflowType = '{WORKFLOW_TYPE}' AND TemporalNamespaceDivision = '{NAMESPACE_DIVISION}'")
         }
     };
-    Filter::parse(&query, &BTreeMap::new()).map_err(|error| Error::Failed(error.to_string()))
+    Filter::parse(&query, &BTreeMap::new()).map_err(|error| Error::Permanent(error.to_string()))
 }

@@ -10,8 +10,8 @@ use bristlecone_proto::{EntityKind, Message};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 
-use super::copier::subject;
-use super::report::{LIST_MAX, found};
+use super::copier::{Urgency, subject};
+use super::report::{LIST_MAX, new_finding};
 use super::session::Session;
 use super::sweep::Copies;
 use super::{Error, Result, call_deadline};
@@ -31,8 +31,8 @@ impl Session<'_> {
     /// Makes the verification with this number, and records its result. It must follow a sweep, after which each of
     /// Temporal's runs is copied or marked.
     pub async fn verify(&self, attempt: u64, number: u64) {
-        self.retry_forever(|| self.pass(true)).await;
-        let refused = self.board.lock().refused.len() as u64;
+        self.retry_forever(|| self.pass(Urgency::Urgent)).await;
+        let refused = self.progress.lock().refused.len() as u64;
         let mut result = Verification { number, runs_different: refused, ..Verification::default() };
         let (mut differences, mut after) = (Vec::new(), Some(Bytes::new()));
         while let Some(position) = after {
@@ -44,14 +44,14 @@ impl Session<'_> {
                     Verdict::Behind => result.runs_behind += 1,
                     Verdict::Different { subject, message } => {
                         result.runs_different += 1;
-                        differences.push(found(finding::Kind::Difference, &subject, &message, None));
+                        differences.push(new_finding(finding::Kind::Difference, &subject, &message, None));
                     }
                 }
             }
             differences.truncate(LIST_MAX);
             after = next;
         }
-        self.board.lock().differences = differences;
+        self.progress.lock().differences = differences;
         self.retry_forever(|| self.report()).await;
         self.retry_forever(|| self.change(attempt, Kind::Verified(result.clone()))).await;
     }
@@ -120,7 +120,8 @@ impl Session<'_> {
             self.ctx.history.read_events(entity, run_id, first, end, PAGE_EVENTS, false, call_deadline()).await?;
         let mut events = Vec::new();
         for batch in page.batches {
-            let batch = History::decode(batch).map_err(|error| Error::Failed(error.to_string()))?;
+            let batch = History::decode(batch)
+                .map_err(|error| Error::Permanent(format!("the copied history of run {run_id} is corrupt: {error}")))?;
             events.extend(batch.events.into_iter().filter(|event| event.event_id >= first));
         }
         Ok(events)

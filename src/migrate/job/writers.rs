@@ -20,14 +20,14 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep_until};
 use tonic::Code;
 
-use super::report::{Activity, LIST_MAX, found, shortened, time_of};
+use super::report::{LIST_MAX, Operation, new_finding, shortened, time_of};
 use super::session::{LAG_NANOS_MAX, Session};
 use super::sweep::{PAUSE_FACTOR, PAUSE_MIN};
 use super::{Error, RETRY, Result, Writer};
 use crate::source::{self, Listed, Listing};
 
 /// The most writes that wait to be checked. A direct writer among more will be seen again.
-const SUSPECTS_MAX: usize = 10_000;
+const UNCONFIRMED_WRITES_MAX: usize = 10_000;
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may be silent before the suspects are judged without it.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -38,32 +38,40 @@ const TAIL_BATCHES: i32 = 8;
 
 /// An event that a client caused.
 #[derive(Debug)]
-pub(super) struct Suspect {
+pub(super) struct UnconfirmedWrite {
     identity: String,
     workflow_id: String,
     event_type: EventType,
     time: UnixNanos,
-    is_late: bool,
+    timing: Timing,
+}
+
+/// When Temporal recorded a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Timing {
+    /// The migration proxy may have forwarded it.
+    BeforeCutover,
+    /// It is direct, even if the proxy has forwarded an equal call earlier.
+    AfterCutover,
 }
 
 impl Session<'_> {
-    /// Remembers an event for [`Self::confirm_writers`], if a client caused it during the migration. An event that
-    /// `is_late` is direct even if a gateway has forwarded an equal call.
-    pub fn suspect(&self, workflow_id: &str, event: &HistoryEvent, is_late: bool) {
+    /// Remembers an event for [`Self::confirm_writers`], if a client caused it during the migration.
+    pub fn add_unconfirmed_write(&self, workflow_id: &str, event: &HistoryEvent, timing: Timing) {
         let (time, event_type) = (event.event_time.as_ref().map_or(0, nanos), event.event_type());
         let Some(identity) = source::client_identity(event).filter(|_| time > self.started()) else { return };
-        let mut board = self.board.lock();
-        if board.suspects.len() < SUSPECTS_MAX {
-            let suspect = Suspect {
+        let mut progress = self.progress.lock();
+        if progress.unconfirmed_writes.len() < UNCONFIRMED_WRITES_MAX {
+            let write = UnconfirmedWrite {
                 identity: shortened(identity),
                 workflow_id: shortened(workflow_id),
                 event_type,
                 time,
-                is_late,
+                timing,
             };
             let writer = Writer { namespace_id: &self.id, workflow_id, identity }.of_event(event);
-            if board.suspects.get(&writer).is_none_or(|known| known.time < time) {
-                board.suspects.insert(writer, suspect);
+            if progress.unconfirmed_writes.get(&writer).is_none_or(|known| known.time < time) {
+                progress.unconfirmed_writes.insert(writer, write);
             }
         }
     }
@@ -71,17 +79,17 @@ impl Session<'_> {
     /// Reports the suspects for which no node has forwarded a call. Fails, and keeps them all, if a node that may
     /// still be running has not responded.
     pub async fn confirm_writers(&self) -> Result<()> {
-        let writers: Vec<[u64; 2]> = self.board.lock().suspects.keys().copied().collect();
+        let writers: Vec<[u64; 2]> = self.progress.lock().unconfirmed_writes.keys().copied().collect();
         if writers.is_empty() {
             return Ok(());
         }
         let ask = AskGateway { namespace_id: self.id.clone(), writers: writers.concat(), ..AskGateway::default() };
-        let Responses { by_node, silent } = self.ask_gateways(ask, ASK_TIMEOUT).await;
+        let Responses { by_node, silent } = self.ask_proxies(ask, ASK_TIMEOUT).await;
         let peers = self.ctx.router.peers();
         let running: BTreeSet<u64> =
             silent.iter().copied().filter(|node| peers.heard_within(*node, SILENCE_MAX)).collect();
         if !running.is_empty() {
-            return Err(Error::Failed(format!(
+            return Err(Error::Transient(format!(
                 "{} did not report the calls forwarded to Temporal",
                 name_nodes(&running)
             )));
@@ -89,16 +97,13 @@ impl Session<'_> {
         let forwarded: BTreeSet<u64> = by_node.values().flat_map(|reply| &reply.writers).copied().collect();
         let remembered = by_node.values().map(|reply| Some(Duration::from_millis(reply.memory_ms)));
         let silences = silent.iter().map(|node| peers.last_heard(*node).map(|time| time.elapsed()));
-        let (now, mut known_since) = (self.ctx.clock.wall(), 0);
-        for unknown_until in remembered.chain(silences) {
-            let age = unknown_until.and_then(|age| i64::try_from(age.as_nanos()).ok()).unwrap_or(i64::MAX);
-            known_since = now.saturating_sub(age).saturating_add(SLACK_NANOS).max(known_since);
-        }
-        let mut board = self.board.lock();
+        let known_since = forwarding_known_since(self.ctx.clock.wall(), remembered.chain(silences));
+        let mut progress = self.progress.lock();
         for writer in writers {
             let is_forwarded = writer.iter().any(|fingerprint| forwarded.contains(fingerprint));
-            let is_direct = |it: &Suspect| it.is_late || (it.time > known_since && !is_forwarded);
-            let Some(it) = board.suspects.remove(&writer).filter(is_direct) else { continue };
+            let is_direct =
+                |it: &UnconfirmedWrite| it.timing == Timing::AfterCutover || (it.time > known_since && !is_forwarded);
+            let Some(it) = progress.unconfirmed_writes.remove(&writer).filter(is_direct) else { continue };
             let (event, time) = (it.event_type, timestamp(it.time));
             let message = format!("wrote to Temporal directly at {time} ({event:?} in workflow {})", it.workflow_id);
             let subject = if it.identity.is_empty() {
@@ -106,27 +111,27 @@ impl Session<'_> {
             } else {
                 format!("client {}", it.identity)
             };
-            board.writers.push(found(finding::Kind::DirectWriter, &subject, &message, Some(it.time)));
+            progress.writers.push(new_finding(finding::Kind::DirectWriter, &subject, &message, Some(it.time)));
         }
-        board.writers.sort_by_key(|writer| std::cmp::Reverse(time_of(writer)));
+        progress.writers.sort_by_key(|writer| std::cmp::Reverse(time_of(writer)));
         let mut subjects = BTreeSet::new();
-        board.writers.retain(|writer| subjects.len() < LIST_MAX && subjects.insert(writer.subject.clone()));
+        progress.writers.retain(|writer| subjects.len() < LIST_MAX && subjects.insert(writer.subject.clone()));
         Ok(())
     }
 
     /// Like [`Self::confirm_writers`], but waits for a node that is slow or has just failed.
     pub async fn confirm_all_writers(&self) -> Result<()> {
-        RETRY.with_time_limit(3 * SILENCE_MAX).begin().run(|| self.confirm_writers(), |_| true).await
+        RETRY.with_time_limit(3 * SILENCE_MAX).begin().run(|| self.confirm_writers(), Error::is_transient).await
     }
 
     /// Asks all members about their forwarded calls.
-    pub async fn ask_gateways(&self, ask: AskGateway, timeout: Duration) -> Responses<GatewayReply> {
+    pub async fn ask_proxies(&self, ask: AskGateway, timeout: Duration) -> Responses<GatewayReply> {
         let members: Vec<u64> = self.ctx.meta.view().present_nodes().collect();
         let deadline = Instant::now() + timeout;
-        ask_members(members, |node_id| self.ask_gateway(node_id, ask.clone(), deadline)).await
+        ask_members(members, |node_id| self.ask_proxy(node_id, ask.clone(), deadline)).await
     }
 
-    async fn ask_gateway(&self, node_id: u64, ask: AskGateway, deadline: Instant) -> Option<GatewayReply> {
+    async fn ask_proxy(&self, node_id: u64, ask: AskGateway, deadline: Instant) -> Option<GatewayReply> {
         let peers = self.ctx.router.peers();
         if node_id == self.ctx.router.node_id() {
             return Some(self.ctx.meta.serve_gateway(ask, deadline).await);
@@ -146,17 +151,17 @@ impl Session<'_> {
         let watch = duration_nanos(migration.cutover.as_ref().and_then(|cutover| cutover.watch.as_ref()));
         let left = committed.saturating_add(watch).saturating_sub(self.ctx.clock.wall());
         let end = Instant::now() + Duration::from_nanos(u64::try_from(left).unwrap_or(0));
-        self.board.lock().progress.backlog = 0;
+        self.progress.lock().counts.backlog = 0;
         loop {
             let began = Instant::now();
             // The operator may have shut Temporal down, which must not keep the migration from ending.
-            self.note(Activity::Sweep, self.find_lost_writes(committed).await.as_ref().err());
+            self.record_outcome(Operation::Watch, self.find_lost_writes(committed).await.as_ref().err());
             if began >= end {
                 break;
             }
             sleep_until(end.min(Instant::now() + (began.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN))).await;
         }
-        self.note(Activity::Sweep, None);
+        self.record_outcome(Operation::Watch, None);
         self.confirm_all_writers().await?;
         self.report().await?;
         self.advance(migration.attempt, Phase::Watching, Phase::Completed, String::new()).await
@@ -209,8 +214,30 @@ impl Session<'_> {
                     break;
                 }
             }
-            self.suspect(&run.workflow_id, &event, time > committed.saturating_add(SLACK_NANOS));
+            let is_late = time > committed.saturating_add(SLACK_NANOS);
+            let timing = if is_late { Timing::AfterCutover } else { Timing::BeforeCutover };
+            self.add_unconfirmed_write(&run.workflow_id, &event, timing);
         }
         Ok(())
+    }
+}
+
+/// Returns the time from which all forwarded calls are known. Each node has an entry in `ages`: how far back it
+/// remembers its calls, or how long it has been silent, or `None` if it has never been heard.
+fn forwarding_known_since(now: UnixNanos, ages: impl Iterator<Item = Option<Duration>>) -> UnixNanos {
+    let ages = ages.map(|age| age.and_then(|age| i64::try_from(age.as_nanos()).ok()).unwrap_or(i64::MAX));
+    ages.map(|age| now.saturating_sub(age).saturating_add(SLACK_NANOS)).fold(0, i64::max)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_node_with_the_shortest_memory_limits_which_writes_can_be_called_direct() {
+        let (second, seconds) = (1_000 * NANOS_PER_MS, |count| Some(Duration::from_secs(count)));
+        let since = forwarding_known_since(100 * second, [seconds(60), seconds(10), None].into_iter());
+        assert_eq!(since, 90 * second + SLACK_NANOS);
+        assert_eq!(forwarding_known_since(100 * second, [None].into_iter()), 0);
     }
 }

@@ -94,7 +94,7 @@ impl Restorer<'_> {
                         continue;
                     }
                     is_empty = false;
-                    closed.extend(self.sort(rows, slot, run_id, close == OPEN, &mut open)?);
+                    closed.extend(self.sort(rows, slot, run_id, close, &mut open)?);
                 }
                 if closed.len() >= INDEX_PAGE.rows {
                     self.restore_found(rows, std::mem::take(&mut closed)).await?;
@@ -129,7 +129,7 @@ impl Restorer<'_> {
         rows: &dyn StateStore,
         slot: Slot,
         run_id: String,
-        is_open: bool,
+        close_time: Reverse<UnixNanos>,
         open: &mut Open,
     ) -> anyhow::Result<Option<Found>> {
         let namespace_id = self.rename.from_id.clone();
@@ -139,6 +139,7 @@ impl Restorer<'_> {
             return Ok(None);
         };
         let entity = EntityId { namespace_id, encoded_id: listed.workflow_id, namespace: String::new() };
+        let is_open = close_time == OPEN;
         match entity.kind() {
             EntityKind::Workflow if is_open && listed.workflow_type.starts_with(BATCH_JOB_TYPE) => {
                 let reason = "it is a batch job, which would continue, and may have caused the loss";
