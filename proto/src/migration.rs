@@ -19,7 +19,7 @@ impl Phase {
         matches!(self, Self::Suspended | Self::ExportSuspended)
     }
 
-    /// Returns whether the namespace is being copied from Temporal, so that forwarded calls need marks.
+    /// Returns whether the namespace is being copied from Temporal, so that forwarded writes need dirty markers.
     pub const fn is_importing(self) -> bool {
         matches!(self, Self::Copying) || self.is_cutting_over()
     }
@@ -34,7 +34,7 @@ impl Phase {
         matches!(self, Self::ExportCopying | Self::ExportDraining | Self::ExportQuiescing | Self::ExportHeld)
     }
 
-    /// Returns whether shards accept a gateway's marks.
+    /// Returns whether shards accept dirty markers from the migration proxy.
     pub const fn accepts_marks(self) -> bool {
         self.is_importing() && !matches!(self, Self::Sealed)
     }
@@ -59,7 +59,7 @@ impl Phase {
         matches!(self, Self::Paused | Self::Sealed | Self::ExportHeld)
     }
 
-    /// Returns whether a job may move on from this phase to `next`. Beginning and aborting are the operator's changes.
+    /// Returns whether a job may advance from this phase to `next`. Beginning and aborting are the operator's changes.
     pub const fn leads_to(self, next: Self) -> bool {
         match next {
             Self::Copying => self.is_cutting_over(),

@@ -12,7 +12,7 @@
 //!
 //! A run arrives as its history, followed by the state that a history lacks. If that takes several inputs, a new run is
 //! staged (`entity/staging.rs`), and an existing copy is unsettled until the last one. Nothing in an input is trusted:
-//! an invalid one is rejected, and has no effect. Every input can be repeated.
+//! an invalid one is rejected, and has no effect. Every input is idempotent.
 //!
 //! A copy gains no event that its source lacks, and sends nothing. Neither does a closed run. No import replaces an
 //! open run as the current one.
@@ -87,15 +87,15 @@ fn import_run(mut draft: Draft<'_>, input: &Import, part: &ImportRun) -> Step {
         return draft.reject(reply::plain(code::ALREADY_EXISTS, format!("run {run_id} already exists")));
     }
     let now = draft.ctx().now.0;
-    let is_in_the_way = |it: &&record::Staging| {
+    let conflicts = |it: &&record::Staging| {
         if it.run_id == *run_id { it.source != source(input) } else { part.state.is_none() }
     };
-    if let Some(other) = draft.staging().filter(is_in_the_way).filter(|_| draft.get(run_id).is_none()) {
+    if let Some(other) = draft.staging().filter(conflicts).filter(|_| draft.get(run_id).is_none()) {
         let busy = reply::busy_workflow("another import or reset of this workflow is in progress");
         if !staging::is_stalled(other, now) {
             return draft.reject(busy);
         }
-        // One step cannot both delete and write the rows of a run, so the sender has to repeat its input.
+        // One step cannot both delete and write the rows of a run, so the sender has to retry.
         draft.discard_staging();
         return draft.finish(reply::rejected(busy));
     }

@@ -2,20 +2,21 @@
 //!
 //! # Contract
 //! Temporal cannot hold a namespace or replace an imported run. So closed runs are copied while applications run, but
-//! open runs only once, while the namespace is held here. All is read back before one entry passes the ownership.
+//! open runs only once, while the namespace is held here. Everything is read back and compared before one Raft entry
+//! transfers the ownership.
 //!
 //! | Phase | The job | After a crash |
 //! | --- | --- | --- |
 //! | `ExportCopying` | copies settings and closed runs | starts over, and only compares the runs that exist |
-//! | `ExportDraining` | waits for running activities | waits on |
-//! | `ExportQuiescing` | waits for workflow tasks and messages | waits on |
+//! | `ExportDraining` | waits for running activities | keeps waiting |
+//! | `ExportQuiescing` | waits for workflow tasks and messages | keeps waiting |
 //! | `ExportHeld` | checks again after a fence, and copies the rest | starts over, unless the copy is complete |
 //! | `ExportUndoing` | deletes a copy that has open runs | starts over |
 //!
-//! The namespace in Temporal says how far the copy has come (`target::Stage`). So a deposed leader that still undoes an
+//! The namespace in Temporal records the copy's stage (`target::Stage`). So a deposed leader that still undoes an
 //! export never deletes a copy that a later one has handed over.
 
-mod obstacles;
+mod blockers;
 mod runs;
 mod schedules;
 mod settings;
@@ -51,7 +52,7 @@ pub use self::target::{check_access, prepare};
 use crate::job::{Context, RETRY};
 use crate::rename::Rename;
 use crate::temporal::Client;
-use crate::throttled::{Throttled, User};
+use crate::throttled::{Caller, Throttled};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -60,9 +61,9 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CAUGHT_UP_RUNS: usize = 100;
 /// A run takes four calls, and by default a frontend of Temporal accepts 2,400 a second.
 const RUN_TIME_MIN: Duration = Duration::from_micros(4_000_000 / 2_400);
-/// How long open runs are copied at most before their speed is judged.
-const TRIAL_TIME_MAX: Duration = Duration::from_secs(5);
-/// How long the deletion of a failed copy is tried.
+/// The longest time for which open runs are copied before their total copy time is estimated.
+const SPEED_SAMPLE_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long the deletion of a failed copy is retried.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a step has failed.
@@ -70,7 +71,8 @@ const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
 enum Error {
     /// The same step may succeed later.
     Transient(String),
-    /// The export cannot succeed. The text has the remedy.
+    /// The export cannot succeed, and is undone so that applications do not wait for the operator. The text has the
+    /// remedy.
     Permanent(String),
 }
 
@@ -92,11 +94,11 @@ struct State {
     /// By slot: how far the closed runs have been copied.
     closed: BTreeMap<u32, Cursor>,
     progress: Progress,
-    /// The obstacles that the latest check has found.
-    waits_for: Option<String>,
-    /// By subject: a message, and to how many things it applies.
+    /// The blockers that the latest check has found.
+    blockers: Option<String>,
+    /// The notes for the operator, by subject: a message, and the number of cases.
     notes: BTreeMap<&'static str, (&'static str, u64)>,
-    /// The settings that Temporal has.
+    /// The settings that were last copied to Temporal.
     copied_settings: Option<Namespace>,
     /// The earliest time at which a copied run with open relatives times out, and its workflow id.
     family_timeout: Option<(i64, String)>,
@@ -105,14 +107,14 @@ struct State {
 /// Exports namespaces, one at a time, until the node stops.
 pub fn run(ctx: Context) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let essence = |id: &str, it: &Migration| {
+        let identity = |id: &str, it: &Migration| {
             (id.to_owned(), it.attempt, it.endpoint.clone(), it.options, it.phase() == Phase::ExportUndoing)
         };
         loop {
             let (namespace, migration) = ctx.wait_for(|view| current(view?)).await;
-            let begun = Some(essence(&namespace.id, &migration));
+            let begun = Some(identity(&namespace.id, &migration));
             let is_superseded = |view: Option<&MetaView>| {
-                (view.and_then(current).map(|(namespace, it)| essence(&namespace.id, &it)) != begun).then_some(())
+                (view.and_then(current).map(|(namespace, it)| identity(&namespace.id, &it)) != begun).then_some(())
             };
             tokio::select! {
                 biased;
@@ -123,7 +125,7 @@ pub fn run(ctx: Context) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Returns the export to work on. Those that delay applications come first.
+/// Returns the export to work on. One that is pausing applications has priority.
 fn current(view: &MetaView) -> Option<(Namespace, Migration)> {
     let records = view.namespaces().map(|entry| &entry.record);
     let unfinished = records.filter(|record| is_unfinished(record.migration_phase()));
@@ -136,8 +138,12 @@ impl Context {
         let (id, attempt) = (namespace.id.as_str(), migration.attempt);
         let connection = self.dialer.dial(&migration.endpoint.clone().unwrap_or_default());
         let target = connection.map(|connection| {
-            let (rate, user) = (migration.options.unwrap_or_default().rate, User::Job(self.meta.clone(), id.into()));
-            Target::new(Client::new(Arc::new(Throttled::new(connection, rate, user)), &migration.remote_namespace), id)
+            let (rate, caller) =
+                (migration.options.unwrap_or_default().rate, Caller::Job(self.meta.clone(), id.into()));
+            Target::new(
+                Client::new(Arc::new(Throttled::new(connection, rate, caller)), &migration.remote_namespace),
+                id,
+            )
         });
         if migration.phase() == Phase::ExportUndoing {
             return self.undo(namespace, migration, target.ok()).await;
@@ -210,7 +216,7 @@ impl Context {
 }
 
 impl Export<'_> {
-    /// Takes the export to its commit, unless it fails or is aborted.
+    /// Advances the export until it commits, fails or is aborted.
     async fn drive(&self) -> Result<()> {
         let (mut pause_end, mut retries) = (None, RETRY.begin());
         loop {
@@ -269,36 +275,37 @@ impl Export<'_> {
         Ok(Phase::ExportDraining)
     }
 
-    /// Fails if the export would only fail later, after applications have waited for it.
+    /// Fails now if the export is certain to fail later, so that applications are not paused in vain.
     async fn check_feasible(&self, options: Options) -> Result<()> {
-        obstacles::check_permanent(&self.obstacles().await?)?;
+        blockers::check_permanent(&self.blockers().await?)?;
         self.check_speed(RUN_TIME_MIN, options).await
     }
 
     /// Fails soon after the copying of open runs has begun, if it is too slow. Otherwise it never completes.
     async fn watch_speed(&self, options: Options) -> Result<()> {
-        let (before, trial) = (self.state.lock().progress.runs_copied, TRIAL_TIME_MAX.min(pause_max(options) / 4));
-        sleep(trial).await;
-        // Those in progress may be almost done.
+        let (before, sample_time) =
+            (self.state.lock().progress.runs_copied, SPEED_SAMPLE_TIME_MAX.min(pause_max(options) / 4));
+        sleep(sample_time).await;
+        // Counts the copies in progress as finished, so that the estimate is a lower bound.
         let begun = self.state.lock().progress.runs_copied - before + runs::CONCURRENT_COPIES as u64;
-        self.retry(|| self.check_speed(trial / u32::try_from(begun).unwrap_or(u32::MAX), options)).await?;
+        self.retry(|| self.check_speed(sample_time / u32::try_from(begun).unwrap_or(u32::MAX), options)).await?;
         std::future::pending().await
     }
 
-    /// Fails if the open runs do not fit into the pause when each adds `run_time` to it.
+    /// Fails if the open runs cannot be copied within the pause, when each takes `run_time`.
     async fn check_speed(&self, run_time: Duration, options: Options) -> Result<()> {
         let open = Filter::all_of(Vec::new()).and("ExecutionStatus", Check::Equal(Value::Status(Running)));
         let count = self.ctx.visibility.count(self.id, &open, deadline()).await?.count;
-        obstacles::check_copy_time(count, run_time, pause_max(options))
+        blockers::check_copy_time(count, run_time, pause_max(options))
     }
 
     async fn drain(&self, end: Instant, options: Options) -> Result<Phase> {
         self.copy_settings().await?;
         self.copy_closed_runs(0).await?;
-        let found = self.obstacles().await?;
-        let waits_for = obstacles::of_drain(&found, options, end.saturating_duration_since(Instant::now()))?;
-        let next = if waits_for.is_some() { Phase::ExportDraining } else { Phase::ExportQuiescing };
-        self.state.lock().waits_for = waits_for;
+        let found = self.blockers().await?;
+        let blockers = blockers::of_drain(&found, options, end.saturating_duration_since(Instant::now()))?;
+        let next = if blockers.is_some() { Phase::ExportDraining } else { Phase::ExportQuiescing };
+        self.state.lock().blockers = blockers;
         Ok(next)
     }
 
@@ -307,13 +314,13 @@ impl Export<'_> {
         if phase == Phase::ExportHeld {
             self.ctx.data.fence_shards(self.id, deadline()).await?;
         }
-        let found = self.obstacles().await?;
-        obstacles::check_permanent(&found)?;
-        if let Some(reason) = obstacles::of_open_runs(&found, options).filter(|_| !planted!(ExportedUnsettled)) {
-            self.state.lock().waits_for = Some(reason);
+        let found = self.blockers().await?;
+        blockers::check_permanent(&found)?;
+        if let Some(reason) = blockers::of_open_runs(&found, options).filter(|_| !planted!(ExportedUnsettled)) {
+            self.state.lock().blockers = Some(reason);
             return Ok(Phase::ExportQuiescing);
         }
-        self.state.lock().waits_for = None;
+        self.state.lock().blockers = None;
         if phase != Phase::ExportHeld {
             return Ok(Phase::ExportHeld);
         }
@@ -339,7 +346,7 @@ impl Export<'_> {
         })
     }
 
-    async fn obstacles(&self) -> Result<Vec<obstacles::Obstacle>> {
+    async fn blockers(&self) -> Result<Vec<blockers::Obstacle>> {
         Ok(self.ctx.scanner.scan_runs(self.id, Part::Obstacles, &BTreeMap::new(), deadline()).await?.obstacles)
     }
 
@@ -361,7 +368,7 @@ impl Export<'_> {
     fn pause_exceeded(&self) -> Error {
         let state = self.state.lock();
         let error = Some(state.progress.error.as_str()).filter(|error| !error.is_empty());
-        let reason = state.waits_for.as_deref().or(error).unwrap_or("not all runs have been copied; allow more time");
+        let reason = state.blockers.as_deref().or(error).unwrap_or("not all runs have been copied; allow more time");
         Error::Permanent(format!("--max-pause has passed, and {reason}"))
     }
 
@@ -376,7 +383,7 @@ impl Export<'_> {
         }
     }
 
-    /// Waits after a transient failure. Fails if its cause is that the namespace in Temporal is gone.
+    /// Waits after a transient failure. Fails if the namespace in Temporal has been deleted or replaced.
     async fn wait_after(&self, reason: String, retries: &mut Retries) -> Result<()> {
         tracing::info!(namespace = self.rename.from_name, reason, "a step of the export has failed; will retry");
         self.state.lock().progress.error = reason;
@@ -387,7 +394,7 @@ impl Export<'_> {
         }
     }
 
-    /// Counts something that differs in Temporal.
+    /// Adds `count` cases to a note about something that the export does not preserve.
     fn note(&self, subject: &'static str, message: &'static str, count: usize) {
         if count > 0 {
             self.state.lock().notes.entry(subject).or_insert((message, 0)).1 += count as u64;
@@ -407,7 +414,7 @@ impl Export<'_> {
             let notes = state.notes.iter().map(|(subject, (message, count))| {
                 self.ctx.finding(finding::Kind::Note, format!("{subject} ({count})"), (*message).to_owned())
             });
-            let waiting = state.waits_for.clone().map(|it| self.ctx.finding(finding::Kind::Note, "waiting".into(), it));
+            let waiting = state.blockers.clone().map(|it| self.ctx.finding(finding::Kind::Note, "waiting".into(), it));
             Report { progress: Some(state.progress.clone()), findings: waiting.into_iter().chain(notes).collect() }
         };
         drop(self.ctx.meta.change_migration(self.id, self.attempt, Kind::Report(report), deadline()).await);
@@ -431,7 +438,7 @@ impl From<Status> for Error {
 }
 
 impl Error {
-    /// Names what a step was about.
+    /// Prefixes the message with the subject of the failed step.
     fn about(self, subject: &str) -> Self {
         match self {
             Self::Transient(reason) => Self::Transient(format!("{subject}: {reason}")),

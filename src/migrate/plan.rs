@@ -1,9 +1,9 @@
-//! Surveys a namespace at Temporal: what a migration would move, how long it would take, and what stands in its way.
+//! Plans the migration of a namespace from Temporal: what it would move, how long it would take, and its blockers.
 //!
 //! # Contract
-//! It only reads, at a bounded rate and one page of runs at a time. It uses the copier's reader, so
-//! it refuses the same things. The state of every open run is read. Unless the survey is thorough, closed runs and
-//! histories are only sampled.
+//! Planning only reads, at a bounded rate and one page of runs at a time. It uses the copier's reader, so it refuses
+//! the same things. The state of every open run is read. Unless the plan is thorough, closed runs and histories are
+//! only sampled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use tonic::Code;
 
 use crate::source::{self, Api, Error, Listed, Listing, Result, Run, Source, warning};
 use crate::temporal::{Client, Temporal};
-use crate::throttled::{Throttled, User};
+use crate::throttled::{Caller, Throttled};
 
 /// The most runs or schedules that are read at a time, here and, for the estimate, in a cutover.
 const READS_MAX: u32 = 8;
-/// How many open runs, and how many closed ones, have their histories read in a survey that is not thorough.
+/// How many open runs, and how many closed ones, have their histories read for a plan that is not thorough.
 const SAMPLE_RUNS: u64 = 100;
 /// How many findings of one kind are kept.
 const EXAMPLES_MAX: usize = 10;
@@ -30,7 +30,7 @@ const PAUSE_BASE: Duration = Duration::from_millis(500);
 /// The calls for a run's state and for the first page of its history.
 const CALLS_PER_RUN: u64 = 2;
 
-/// What to survey, and how.
+/// The namespace to plan for, and how to read it.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// The namespace's name.
@@ -39,11 +39,11 @@ pub struct Options {
     pub public_only: bool,
     /// Read every run and every history.
     pub is_thorough: bool,
-    /// The most calls per second, for the survey and for the estimate of the copy.
+    /// The most calls per second, for planning and for the estimate of the copy.
     pub rate: u32,
 }
 
-/// The result of a survey.
+/// What a migration would move, its estimated duration, and its findings.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
     /// Temporal's version.
@@ -52,7 +52,7 @@ pub struct Plan {
     pub namespace_id: String,
     /// Running and paused runs.
     pub open: Runs,
-    /// Closed runs. Unless the survey is thorough, their size is extrapolated from the latest ones.
+    /// Closed runs. Unless the plan is thorough, their size is extrapolated from the latest ones.
     pub closed: Runs,
     /// How many histories were read and checked.
     pub histories_read: u64,
@@ -73,7 +73,7 @@ pub struct Plan {
     /// An estimate of how long a cutover makes writes wait.
     pub pause: Duration,
     /// Why the namespace could not be exported back to this Temporal. `None` if it could.
-    pub way_back_closed: Option<String>,
+    pub export_blocker: Option<String>,
     /// What cannot move or changes, by kind.
     pub findings: BTreeMap<String, Findings>,
 }
@@ -92,7 +92,7 @@ pub struct Runs {
 pub struct Findings {
     /// How many there are.
     pub count: u64,
-    /// The first ten, or all of them if the survey is thorough.
+    /// The first ten, or all of them if the plan is thorough.
     pub examples: Vec<SourceFinding>,
 }
 
@@ -104,18 +104,19 @@ enum Depth {
     History,
 }
 
-struct Survey<'a> {
+struct Planner<'a> {
     source: Source,
     options: &'a Options,
     plan: Plan,
 }
 
-/// Surveys a namespace. `report` is called with the plan so far after each page of runs.
+/// Reads a namespace, and returns the plan of its migration. `report` is called with the plan so far after each page of
+/// runs.
 ///
 /// # Errors
-/// A call failed for good, or the namespace as a whole cannot be read.
-pub async fn survey(connection: Arc<dyn Temporal>, options: &Options, report: impl Fn(&Plan)) -> Result<Plan> {
-    let throttled = Arc::new(Throttled::new(connection, options.rate, User::Survey));
+/// A call failed despite retries, or the namespace as a whole cannot be read.
+pub async fn build(connection: Arc<dyn Temporal>, options: &Options, report: impl Fn(&Plan)) -> Result<Plan> {
+    let throttled = Arc::new(Throttled::new(connection, options.rate, Caller::Plan));
     let client = Client::new(Arc::clone(&throttled) as Arc<dyn Temporal>, &options.namespace);
     let api = if options.public_only { Api::Public } else { Api::Admin };
     let source = Source::open(client.clone(), api).await?;
@@ -123,20 +124,20 @@ pub async fn survey(connection: Arc<dyn Temporal>, options: &Options, report: im
         version: source.version().to_owned(),
         namespace_id: source.namespace_id().to_owned(),
         search_attributes: source.namespace().search_attributes.len(),
-        way_back_closed: source::way_back(&client).await?,
+        export_blocker: source::export_blocker(&client).await?,
         ..Plan::default()
     };
-    let mut survey = Survey { source, options, plan };
-    survey.read_runs(Listing::Open, &report).await?;
-    survey.read_runs(Listing::Closed, &report).await?;
+    let mut planner = Planner { source, options, plan };
+    planner.read_runs(Listing::Open, &report).await?;
+    planner.read_runs(Listing::Closed, &report).await?;
     let run_call = throttled.mean_call_time();
-    survey.read_schedules().await?;
-    survey.plan.deployments = survey.source.read_deployments().await?.len();
-    survey.plan.task_queue_configs = survey.source.count_queue_configs().await?;
-    for finding in survey.source.check().await? {
-        survey.note(finding);
+    planner.read_schedules().await?;
+    planner.plan.deployments = planner.source.read_deployments().await?.len();
+    planner.plan.task_queue_configs = planner.source.count_queue_configs().await?;
+    for finding in planner.source.check().await? {
+        planner.add_finding(finding);
     }
-    let mut plan = survey.plan;
+    let mut plan = planner.plan;
     let calls = (plan.open.count + plan.closed.count) * CALLS_PER_RUN;
     plan.copy_time = Duration::from_secs(calls.div_ceil(u64::from(options.rate.max(1))));
     let busy_time = run_call.saturating_mul(u32::try_from(plan.busy_runs * CALLS_PER_RUN).unwrap_or(u32::MAX));
@@ -151,7 +152,7 @@ impl Plan {
     }
 }
 
-impl Survey<'_> {
+impl Planner<'_> {
     async fn read_runs(&mut self, listing: Listing, report: &impl Fn(&Plan)) -> Result<()> {
         let (is_open, is_thorough) = (listing == Listing::Open, self.options.is_thorough);
         let (mut token, mut listed) = (Bytes::new(), 0);
@@ -211,7 +212,7 @@ impl Survey<'_> {
         self.plan.busy_runs += u64::from(run.has_workflow_task || has_started_activity);
         let limits = Limits::default();
         if run.history_bytes > limits.history_bytes_max || run.next_event_id - 1 > limits.history_events_max {
-            self.note(warning(
+            self.add_finding(warning(
                 "large-history",
                 run.subject(),
                 format_args!(
@@ -246,14 +247,14 @@ impl Survey<'_> {
     fn unless_refused<T>(&mut self, outcome: Result<T>) -> Result<Option<T>> {
         match outcome {
             Err(Error::Refused(finding)) => {
-                self.note(finding);
+                self.add_finding(finding);
                 Ok(None)
             }
             outcome => outcome.map(Some),
         }
     }
 
-    fn note(&mut self, finding: SourceFinding) {
+    fn add_finding(&mut self, finding: SourceFinding) {
         let findings = self.plan.findings.entry(finding.kind.clone()).or_default();
         findings.count += 1;
         if self.options.is_thorough || findings.examples.len() < EXAMPLES_MAX {
@@ -277,7 +278,7 @@ async fn read_history(source: &Source, run: &Run) -> Result<()> {
     loop {
         match history.next().await {
             Ok(Some(_)) => {}
-            // Neither a deleted run nor a new search attribute stands in the way of a migration.
+            // Neither a deleted run nor a new search attribute blocks a migration.
             Err(Error::Call(status)) if status.code() == Code::NotFound => return Ok(()),
             Ok(None) | Err(Error::Stale) => return Ok(()),
             Err(error) => return Err(error),

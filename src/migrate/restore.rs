@@ -4,7 +4,7 @@
 //! Nothing that exists is changed, and a run appears whole or not at all, so an interrupted restore can be repeated. A
 //! run that cannot be restored is reported, and does not stop the others.
 //!
-//! A restored parent asks its children for their outcomes, and takes a missing child for failed. So closed runs are
+//! A restored parent asks its children for their outcomes, and treats a missing child as failed. So closed runs are
 //! restored first, and then open ones, the youngest first. A parent that still lacks a child is refused.
 
 mod archive;
@@ -39,14 +39,14 @@ pub use self::json::JsonRun;
 use crate::rename::Rename;
 use crate::temporal::RESPONSE_BYTES_MAX;
 
-/// A request gets no further batch at this size.
+/// The size at which a chunk of history is sent.
 const CHUNK_BYTES: usize = 512 << 10;
 const CONCURRENT_WORKFLOWS: usize = 16;
 /// Applies while the cluster is unavailable or busy.
 const RETRY: RetryPolicy =
     RetryPolicy::constant("restore", Duration::from_millis(250)).with_time_limit(Duration::from_secs(60));
 
-/// What has become of a run or a schedule.
+/// The result of restoring a run or a schedule.
 #[derive(Debug)]
 pub enum Outcome {
     /// It has been written.
@@ -57,7 +57,7 @@ pub enum Outcome {
     Failed(String),
 }
 
-/// Is told of each run or schedule: a description, such as `workflow "a", run 0199…`, and its outcome.
+/// A callback for each run or schedule: a description, such as `workflow "a", run 0199…`, and its outcome.
 pub type Observer<'a> = &'a dyn Fn(&str, Outcome);
 
 /// The namespace that runs come from.
@@ -83,9 +83,9 @@ pub struct Restorer<'a> {
 }
 
 /// Why a run or a schedule has not been restored.
-enum Stop {
+enum NotRestored {
     Existed,
-    /// The reason concerns only this one.
+    /// Only this run or schedule has failed, and the restore continues.
     Failed(String),
     Fatal(anyhow::Error),
 }
@@ -98,7 +98,7 @@ struct Upload<'a> {
     chunk: ImportRun,
     chunk_bytes: usize,
     next_event_id: i64,
-    /// The events of earlier chunks that begin requests to other workflows which have no answer yet.
+    /// The events of earlier chunks that initiate a request to another workflow which is still unanswered.
     pending: Vec<HistoryEvent>,
     /// The namespaces and first runs of the children that the run waits for, by the ids of their first events.
     children: BTreeMap<i64, (String, WorkflowExecution)>,
@@ -155,7 +155,7 @@ impl<'a> Restorer<'a> {
     async fn restore_runs<T>(
         &self,
         runs: impl IntoIterator<Item = (String, String, T)>,
-        read: impl AsyncFn(&mut Upload<'_>, T) -> Result<RunState, Stop>,
+        read: impl AsyncFn(&mut Upload<'_>, T) -> Result<RunState, NotRestored>,
     ) -> anyhow::Result<()> {
         let mut by_workflow: BTreeMap<String, Vec<(String, T)>> = BTreeMap::new();
         for (workflow_id, run_id, source) in runs {
@@ -167,9 +167,9 @@ impl<'a> Restorer<'a> {
                 let mut upload = self.upload(&workflow_id, run_id);
                 let result = match read(&mut upload, source).await {
                     Ok(state) => upload.finish(state).await,
-                    Err(stop) => Err(stop),
+                    Err(reason) => Err(reason),
                 };
-                if matches!(result, Err(Stop::Failed(_))) {
+                if matches!(result, Err(NotRestored::Failed(_))) {
                     upload.discard().await;
                 }
                 self.observe(&subject, result)?;
@@ -197,12 +197,12 @@ impl<'a> Restorer<'a> {
         self.entropy.next() as u64 | 1
     }
 
-    fn observe(&self, subject: &str, result: Result<(), Stop>) -> anyhow::Result<()> {
+    fn observe(&self, subject: &str, result: Result<(), NotRestored>) -> anyhow::Result<()> {
         let outcome = match result {
             Ok(()) => Outcome::Restored,
-            Err(Stop::Existed) => Outcome::Existed,
-            Err(Stop::Failed(reason)) => Outcome::Failed(reason),
-            Err(Stop::Fatal(error)) => return Err(error.context(format!("cannot restore {subject}"))),
+            Err(NotRestored::Existed) => Outcome::Existed,
+            Err(NotRestored::Failed(reason)) => Outcome::Failed(reason),
+            Err(NotRestored::Fatal(error)) => return Err(error.context(format!("cannot restore {subject}"))),
         };
         (self.observer)(subject, outcome);
         Ok(())
@@ -210,7 +210,7 @@ impl<'a> Restorer<'a> {
 
     /// Returns the id of the first run in a run's chain, or `None` if the run does not exist. An empty namespace is the
     /// destination, and an empty run id the current run.
-    async fn first_run(&self, namespace: &str, workflow_id: &str, run_id: &str) -> Result<Option<String>, Stop> {
+    async fn first_run(&self, namespace: &str, workflow_id: &str, run_id: &str) -> Result<Option<String>, NotRestored> {
         let request = DescribeWorkflowExecutionRequest {
             namespace: if namespace.is_empty() { &self.rename.to_name } else { namespace }.to_owned(),
             execution: Some(WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() }),
@@ -221,7 +221,12 @@ impl<'a> Restorer<'a> {
         }
     }
 
-    async fn send(&self, encoded_id: String, id: u64, kind: import::Kind) -> Result<RestoreEntityResponse, Stop> {
+    async fn send(
+        &self,
+        encoded_id: String,
+        id: u64,
+        kind: import::Kind,
+    ) -> Result<RestoreEntityResponse, NotRestored> {
         let request = RestoreEntityRequest {
             namespace: self.rename.to_name.clone(),
             namespace_id: self.rename.to_id.clone(),
@@ -229,11 +234,11 @@ impl<'a> Restorer<'a> {
             import: Some(Import { id, kind: Some(kind), ..Import::default() }),
         };
         let response = retry(async || self.admin.clone().restore_entity(request.clone()).await).await?;
-        if response.existed { Err(Stop::Existed) } else { Ok(response) }
+        if response.existed { Err(NotRestored::Existed) } else { Ok(response) }
     }
 }
 
-impl From<Status> for Stop {
+impl From<Status> for NotRestored {
     fn from(status: Status) -> Self {
         match status.code() {
             Code::InvalidArgument | Code::AlreadyExists | Code::FailedPrecondition => {
@@ -246,7 +251,7 @@ impl From<Status> for Stop {
 
 impl Upload<'_> {
     /// Adds the next batch of events.
-    async fn push(&mut self, mut batch: History) -> Result<(), Stop> {
+    async fn push(&mut self, mut batch: History) -> Result<(), NotRestored> {
         let bytes = batch.encoded_len();
         if self.chunk_bytes > 0 && self.chunk_bytes + bytes > CHUNK_BYTES {
             let batches = std::mem::take(&mut self.chunk.batches);
@@ -256,7 +261,7 @@ impl Upload<'_> {
             self.pending.retain(|event| ids.binary_search(&event.event_id).is_ok());
             self.chunk_bytes = 0;
         }
-        batch.events.iter_mut().for_each(|event| self.follow(event));
+        batch.events.iter_mut().for_each(|event| self.rename_and_track_children(event));
         self.next_event_id += batch.events.len() as i64;
         self.chunk_bytes += bytes;
         self.chunk.batches.push(batch);
@@ -264,9 +269,11 @@ impl Upload<'_> {
     }
 
     /// Like [`Upload::push`], for an encoded batch.
-    async fn push_encoded(&mut self, batch: bytes::Bytes) -> Result<(), Stop> {
-        self.push(History::decode(batch).map_err(|error| Stop::Failed(format!("its history is corrupt: {error}")))?)
-            .await
+    async fn push_encoded(&mut self, batch: bytes::Bytes) -> Result<(), NotRestored> {
+        self.push(
+            History::decode(batch).map_err(|error| NotRestored::Failed(format!("its history is corrupt: {error}")))?,
+        )
+        .await
     }
 
     /// Returns the state of a run of which only the history is known.
@@ -274,8 +281,8 @@ impl Upload<'_> {
         RunState { next_event_id: self.next_event_id, is_current: true, ..RunState::default() }
     }
 
-    async fn finish(&mut self, mut state: RunState) -> Result<(), Stop> {
-        state.buffered_events.iter_mut().for_each(|event| self.follow(event));
+    async fn finish(&mut self, mut state: RunState) -> Result<(), NotRestored> {
+        state.buffered_events.iter_mut().for_each(|event| self.rename_and_track_children(event));
         self.check_children().await?;
         let last = ImportRun {
             run_id: self.chunk.run_id.clone(),
@@ -287,7 +294,7 @@ impl Upload<'_> {
     }
 
     /// Renames the namespace in an event, and notes which children the run waits for after it.
-    fn follow(&mut self, event: &mut HistoryEvent) {
+    fn rename_and_track_children(&mut self, event: &mut HistoryEvent) {
         self.restorer.rename.apply(event);
         let Some(attributes) = &event.attributes else { return };
         let ended = match attributes {
@@ -312,7 +319,7 @@ impl Upload<'_> {
         self.children.remove(&ended);
     }
 
-    async fn check_children(&self) -> Result<(), Stop> {
+    async fn check_children(&self) -> Result<(), NotRestored> {
         let (restorer, mut missing) = (self.restorer, Vec::new());
         for (namespace, child) in self.children.values().filter(|_| restorer.needs_children) {
             let WorkflowExecution { workflow_id, run_id } = child;
@@ -325,9 +332,9 @@ impl Upload<'_> {
         if missing.is_empty() || restorer.first_run("", self.workflow_id, &self.chunk.run_id).await?.is_some() {
             return Ok(());
         }
-        Err(Stop::Failed(format!(
+        Err(NotRestored::Failed(format!(
             "it waits for the children {missing:?}, which do not exist; restore them too, or pass \
-             --allow-missing-children to let it take them for failed"
+             --allow-missing-children to treat them as failed"
         )))
     }
 
@@ -337,7 +344,7 @@ impl Upload<'_> {
         drop(self.restorer.send(EntityKind::Workflow.encode(self.workflow_id), self.import_id, discard).await);
     }
 
-    async fn send(&self, chunk: ImportRun) -> Result<Vec<i64>, Stop> {
+    async fn send(&self, chunk: ImportRun) -> Result<Vec<i64>, NotRestored> {
         let (encoded_id, kind) = (EntityKind::Workflow.encode(self.workflow_id), import::Kind::Run(Box::new(chunk)));
         Ok(self.restorer.send(encoded_id, self.import_id, kind).await?.pending_event_ids)
     }

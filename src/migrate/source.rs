@@ -1,8 +1,8 @@
 //! Reads a namespace at Temporal, in the form that the importer takes.
 //!
 //! # Contract
-//! Only [`Source::complete_schedule`] writes to the source, and no failed call is retried. Whatever is not understood
-//! is refused by name.
+//! Only [`Source::complete_schedule`] writes to the source, and no failed call is retried. Unknown content is refused,
+//! with an error that names it.
 //!
 //! A run is read in two steps: its state, and then its history up to the event at which that state ends. The two
 //! therefore agree, however the run changes meanwhile. The state comes from Temporal's admin service. The public API
@@ -154,7 +154,7 @@ impl Source {
         if api == Api::Public {
             check_is_temporal(&client).await?;
         } else if let Err(status) = describe_cluster(&client).await {
-            if !is_closed(&status) {
+            if !is_denied(&status) {
                 return Err(status.into());
             }
             check_is_temporal(&client).await?;
@@ -201,7 +201,7 @@ impl Source {
     pub async fn list_runs(&self, listing: Listing, token: Bytes) -> Result<Page<Listed>> {
         let page = self.list(listing.query(), token).await?;
         let listed = |info: WorkflowExecutionInfo| {
-            self.note_task_queue(&info.task_queue);
+            self.record_task_queue(&info.task_queue);
             let execution = info.execution.unwrap_or_default();
             Listed {
                 workflow_id: execution.workflow_id,
@@ -236,7 +236,7 @@ impl Source {
         self.client.namespace().to_owned()
     }
 
-    /// Most calls name the namespace, and a name can be deleted and registered again.
+    /// Refuses a namespace that was deleted and registered again. Most calls use only its name, and would not notice.
     fn check_namespace_id(&self, id: &str) -> Result<()> {
         if id == self.namespace_id() {
             return Ok(());
@@ -249,8 +249,8 @@ impl Source {
         ))
     }
 
-    /// Keeps one name more than the limit, which shows that there are too many.
-    fn note_task_queue(&self, name: &str) {
+    /// Remembers a task queue. The set holds one name more than the limit, so that exceeding it can be detected.
+    fn record_task_queue(&self, name: &str) {
         let mut names = self.task_queues.lock();
         if !name.is_empty() && names.len() <= TASK_QUEUES_MAX && !names.contains(name) {
             names.insert(name.to_owned());
@@ -276,7 +276,7 @@ impl Listing {
 ///
 /// # Errors
 /// The call failed.
-pub async fn way_back(client: &Client) -> Result<Option<String>> {
+pub async fn export_blocker(client: &Client) -> Result<Option<String>> {
     match describe_cluster(client).await {
         Ok(cluster) if cluster.is_global_namespace_enabled => Ok(None),
         Ok(_) => Ok(Some(
@@ -284,7 +284,7 @@ pub async fn way_back(client: &Client) -> Result<Option<String>> {
              which is permanent, or export to another cluster"
                 .to_owned(),
         )),
-        Err(status) if is_closed(&status) => {
+        Err(status) if is_denied(&status) => {
             check_is_temporal(client).await?;
             let reason = "Temporal imports workflows only through its admin service, which is closed; use credentials \
                           with the system admin role, or export to another cluster";
@@ -298,14 +298,14 @@ async fn describe_cluster(client: &Client) -> std::result::Result<wire::Describe
     client.admin("DescribeCluster", &()).await
 }
 
-/// A cluster that took itself for Temporal would forward calls in a loop.
+/// Refuses a Bristlecone server as the source. A cluster that migrated from itself would forward calls in a loop.
 async fn check_is_temporal(client: &Client) -> Result<()> {
     match client.workflow::<GetClusterInfoResponse>("GetClusterInfo", &()).await {
         Ok(cluster) if cluster.persistence_store.starts_with("bristlecone") => {
             let (problem, remedy) = ("that server is Bristlecone", "give the address of Temporal's frontend");
             Err(refused("not-temporal", "--temporal-address", problem, remedy))
         }
-        Err(status) if !is_closed(&status) => Err(status.into()),
+        Err(status) if !is_denied(&status) => Err(status.into()),
         _ => Ok(()),
     }
 }
@@ -332,7 +332,7 @@ fn admin_closed(status: &Status) -> Error {
 }
 
 /// Returns whether a method does not exist, is turned off, or is not for this caller.
-fn is_closed(status: &Status) -> bool {
+fn is_denied(status: &Status) -> bool {
     matches!(status.code(), Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated)
 }
 
@@ -344,8 +344,8 @@ fn unless_unimplemented<T>(outcome: std::result::Result<T, Status>) -> Result<Op
     }
 }
 
-/// Turns the error for a missing run, schedule or deployment into `None`. That for a missing namespace has the same
-/// code, but must not make everything in it look deleted.
+/// Turns the error for a missing run, schedule or deployment into `None`. The error for a missing namespace has the
+/// same code, but is kept, because everything in it would otherwise look deleted.
 fn unless_missing<T>(outcome: std::result::Result<T, Status>) -> Result<Option<T>> {
     match outcome {
         Err(status) if status.code() == Code::NotFound && !is_namespace_not_found(&status) => Ok(None),

@@ -1,4 +1,4 @@
-//! A connection that leaves Temporal's capacity to the applications.
+//! A rate-limited connection to Temporal, which leaves most of its capacity to the applications.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,27 +29,28 @@ pub(crate) struct Throttled {
     connection: Arc<dyn Temporal>,
     calls: RateLimiter,
     listings: RateLimiter,
-    user: User,
+    caller: Caller,
     /// The calls that have succeeded, and the sum of their durations.
     usage: Mutex<(u32, Duration)>,
 }
 
 /// Who makes the calls.
 #[derive(Debug)]
-pub(crate) enum User {
-    /// It only reads, so any call that fails for a transient reason is retried.
-    Survey,
-    /// The migration or export of the namespace with this id. While applications wait for it, only listings are
-    /// limited.
+pub(crate) enum Caller {
+    /// `migrate plan`. It only reads, and has no retries of its own, so every transient error is retried here.
+    Plan,
+    /// The migration or export of the namespace with this id. It retries failed steps itself. Only Temporal's rate
+    /// limits are retried here, because a step of many calls might otherwise never finish. While applications wait for
+    /// the job, only listings are limited.
     Job(Meta, String),
 }
 
 impl Throttled {
     /// Allows `rate` calls per second, and at least one.
-    pub fn new(connection: Arc<dyn Temporal>, rate: u32, user: User) -> Self {
+    pub fn new(connection: Arc<dyn Temporal>, rate: u32, caller: Caller) -> Self {
         let (rate, now) = (f64::from(rate.max(1)), Instant::now());
         let listings = RateLimiter::new((rate / CALLS_PER_LISTING).max(LISTING_RATE_MIN), now);
-        Self { connection, calls: RateLimiter::new(rate, now), listings, user, usage: Mutex::default() }
+        Self { connection, calls: RateLimiter::new(rate, now), listings, caller, usage: Mutex::default() }
     }
 
     /// Returns how long Temporal has taken for a call, on average.
@@ -73,19 +74,19 @@ impl Throttled {
     }
 
     fn is_urgent(&self) -> bool {
-        let User::Job(meta, namespace_id) = &self.user else { return false };
+        let Caller::Job(meta, namespace_id) = &self.caller else { return false };
         let view = meta.view();
         let migration = view.namespace_by_id(namespace_id).and_then(|entry| entry.record.migration.as_deref());
         migration.is_some_and(|migration| migration.has_paused_schedules || migration.phase().pauses_activities())
     }
 
-    fn retries(&self, status: &Status) -> bool {
-        is_transient(status) && (status.code() == Code::ResourceExhausted || matches!(self.user, User::Survey))
+    fn is_retryable(&self, status: &Status) -> bool {
+        is_transient(status) && (status.code() == Code::ResourceExhausted || matches!(self.caller, Caller::Plan))
     }
 }
 
 impl Temporal for Throttled {
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Bytes, Status>> {
-        RETRY.begin().run(move || self.attempt(call.clone()), |status| self.retries(status)).boxed()
+        RETRY.begin().run(move || self.attempt(call.clone()), |status| self.is_retryable(status)).boxed()
     }
 }

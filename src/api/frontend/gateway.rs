@@ -1,4 +1,4 @@
-//! Serves the calls of a namespace that is moving between Temporal and this cluster.
+//! The migration proxy: serves the calls of a namespace that is moving between Temporal and this cluster.
 //!
 //! # Contract
 //! The migration's phase decides whether a call runs here, is forwarded to Temporal, or waits for another phase; see
@@ -43,7 +43,7 @@ use crate::auth::Caller;
 
 /// The pause before a long poll is forwarded again after a failure.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// A wait that its caller left no time for still gets this long to read.
+/// The least time that a long poll gets for its first read, even if its caller's deadline leaves none for waiting.
 const WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// Where a call goes in the current phase.
@@ -64,7 +64,7 @@ struct Passage {
     call: Call,
     memory: CallMemory,
     namespace_id: String,
-    /// With all the ids that its repetitions must share.
+    /// The encoded request, with the ids filled in that all of its retries must share.
     request: Bytes,
     /// For a long poll: when it ends, and the response that then makes its caller ask again.
     pending: Option<(Instant, Bytes)>,
@@ -251,7 +251,7 @@ impl Passage {
 fn route(namespace: &record::Namespace, kind: WhileMoving, may_wait: bool, call: &Call) -> Route {
     let (phase, name) = (namespace.migration_phase(), &namespace.name);
     let is_paused = match kind {
-        // It could see a write whose mark the seal has refused.
+        // It could see a write whose dirty marker the seal has refused.
         WhileMoving::Read => phase == Phase::Sealed,
         WhileMoving::ActivityPoll => phase.pauses_activities(),
         WhileMoving::Poll => phase.pauses_polls(),

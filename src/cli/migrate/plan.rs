@@ -62,7 +62,7 @@ pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
             output::note(format_args!("read {} open and {} closed runs so far", plan.open.count, plan.closed.count));
         }
     };
-    let plan = plan::survey(connection, &options, report).await.map_err(explain)?;
+    let plan = plan::build(connection, &options, report).await.map_err(explain)?;
     match flags.output {
         Output::Table => print_table(&options, &plan),
         Output::Json => print_json(&to_json(&options, &plan)),
@@ -98,7 +98,7 @@ fn print_table(options: &Options, plan: &Plan) {
     let copy_time = period(i64::try_from(plan.copy_time.as_secs()).unwrap_or(i64::MAX));
     print_line(format_args!("Copying:   at least {copy_time}, at {} calls per second", options.rate));
     print_line(format_args!("Pause:     about {:.1}s, with {} busy runs", plan.pause.as_secs_f64(), plan.busy_runs));
-    match &plan.way_back_closed {
+    match &plan.export_blocker {
         Some(reason) => print_line(format_args!("Export:    not possible. {reason}")),
         None => print_line("Export:    possible"),
     }
@@ -157,7 +157,7 @@ fn to_json(options: &Options, plan: &Plan) -> serde_json::Value {
         "search_attributes": plan.search_attributes,
         "copy_seconds": plan.copy_time.as_secs(),
         "pause_seconds": plan.pause.as_secs_f64(),
-        "way_back": { "is_open": plan.way_back_closed.is_none(), "reason": plan.way_back_closed },
+        "way_back": { "is_open": plan.export_blocker.is_none(), "reason": plan.export_blocker },
         "findings": findings,
         "finding_counts": counts,
     })

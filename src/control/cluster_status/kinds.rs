@@ -107,7 +107,7 @@ kinds! {
         "Check that every node can write to the archive. Closed runs stay on disk until they are archived. See \
          docs/operate/archival.md.";
     MIGRATION: "migration", Warning, None,
-        "Remove the obstacle, or abort the migration. If a client wrote to Temporal after the cutover, point it at \
+        "Remove the blocker, or abort the migration. If a client wrote to Temporal after the cutover, point it at \
          this cluster and repeat its calls. See docs/operate/migration.md.";
     RECENT_REPAIRS: "recent-repairs", Warning, None,
         "Check the node's disk and memory, and replace the node if it needs another repair.";

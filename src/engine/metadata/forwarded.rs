@@ -1,8 +1,8 @@
 //! What a node remembers of the calls that it forwards to Temporal during a migration.
 //!
 //! # Contract
-//! It is in memory only, and safety does not depend on it. A cutover uses it to wait for calls in flight, whose marks
-//! the seal would otherwise refuse, and to tell a client that bypasses this cluster from one that does not.
+//! It is in memory only, and safety does not depend on it. A cutover uses it to wait for calls in flight, whose dirty
+//! markers the seal would otherwise refuse, and to tell a client that bypasses this cluster from one that does not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

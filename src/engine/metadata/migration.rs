@@ -1,9 +1,9 @@
 //! The rules for a namespace's migration from or to Temporal; see `docs/internals/migration.md`.
 //!
 //! # Contract
-//! The phase decides who owns the namespace, so one entry passes the ownership on. A job's change names the attempt
-//! that it belongs to, and is `ABORTED` once that has ended: a deposed leader cannot commit a cutover that its
-//! successor has rolled back. Every change may be repeated.
+//! The phase decides who owns the namespace, so one Raft entry transfers the ownership. A job's change names the
+//! attempt that it belongs to, and is `ABORTED` once that has ended: a deposed leader cannot commit a cutover that its
+//! successor has rolled back. Every change is idempotent.
 
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::{duration, nanos, timestamp};
@@ -69,7 +69,7 @@ pub(super) fn change(
         Kind::EndRestore(_) => namespace.migration = namespace.migration.filter(|it| it.phase() != Phase::Restoring),
         Kind::Settings(settings) => {
             if !namespace.migration_phase().is_importing() {
-                return Err(ended());
+                return Err(superseded());
             }
             copy_settings(&mut namespace, settings);
         }
@@ -86,7 +86,8 @@ pub(super) fn change(
     Ok(if namespace == known { namespace } else { put_next_version(rows, namespace) })
 }
 
-/// Gives the update `namespace` of the record `known` the current migration, which the caller's copy may lack.
+/// Copies the current migration from the stored record `known` into its update `namespace`, which may have an older
+/// one.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` for a deletion that would leave Temporal's side of a migration unfinished.
@@ -228,7 +229,7 @@ fn begin_restore(
     }
 }
 
-/// Returns the record of a new move, which follows the move `earlier`.
+/// Returns the record of a new migration, export or restore. `earlier` is the namespace's previous one.
 fn first_attempt(
     view: &MetaView,
     earlier: Option<&Migration>,
@@ -284,7 +285,7 @@ fn edit(migration: &mut Migration, attempt: u64, kind: Kind, now: UnixNanos) -> 
         Kind::RequestCutover(wanted) => request_cutover(migration, &wanted)?,
         Kind::Abort(_) => abort(migration, now)?,
         Kind::Advance(step) => advance(migration, attempt, step, now)?,
-        _ if attempt != migration.attempt => return Err(ended()),
+        _ if attempt != migration.attempt => return Err(superseded()),
         Kind::Report(mut report) => {
             report.findings.truncate(FINDINGS_MAX);
             (migration.progress, migration.findings) = (report.progress, report.findings);
@@ -296,7 +297,7 @@ fn edit(migration: &mut Migration, attempt: u64, kind: Kind, now: UnixNanos) -> 
         }
         Kind::RefuseCutover(reason) if migration.phase() == Phase::Copying => end_cutover(migration, reason, now),
         Kind::ResumedSchedules(_) if !migration.phase().is_cutting_over() => migration.has_paused_schedules = false,
-        _ => return Err(ended()),
+        _ => return Err(superseded()),
     }
     Ok(())
 }
@@ -361,7 +362,7 @@ fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNano
         return Ok(());
     }
     if (migration.phase(), migration.attempt) != (from, attempt) || !from.leads_to(to) {
-        return Err(ended());
+        return Err(superseded());
     }
     migration.attempt = next_attempt;
     if let Some(cutover) = migration.cutover.as_mut().filter(|_| from.pauses_writes() && !to.pauses_writes()) {
@@ -369,14 +370,14 @@ fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNano
     }
     match to {
         Phase::Preparing => {
-            let cutover = migration.cutover.as_mut().filter(|it| it.finished.is_none()).ok_or_else(ended)?;
+            let cutover = migration.cutover.as_mut().filter(|it| it.finished.is_none()).ok_or_else(superseded)?;
             cutover.attempts += 1;
             migration.has_paused_schedules = true;
         }
         Phase::Paused => migration.cutover.get_or_insert_default().paused = Some(timestamp(now)),
         Phase::Copying if !step.failure.is_empty() => end_cutover(migration, step.failure, now),
         Phase::Watching => {
-            // They stay paused for good.
+            // Temporal's schedules stay paused permanently.
             migration.has_paused_schedules = false;
             // From now on, a direct write is one that this cluster lacks.
             migration.findings.retain(|finding| finding.kind() == finding::Kind::Note);
@@ -419,8 +420,8 @@ fn wrong_phase(migration: &Migration, action: &str) -> Rejection {
     ))
 }
 
-fn ended() -> Rejection {
-    reply::plain(code::ABORTED, "the migration has moved on")
+fn superseded() -> Rejection {
+    reply::plain(code::ABORTED, "the migration is no longer in that phase or attempt")
 }
 
 #[cfg(test)]

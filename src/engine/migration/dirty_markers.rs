@@ -1,4 +1,4 @@
-//! Lists the marks of a namespace on all shards.
+//! Lists the dirty markers of a namespace on all shards.
 
 use std::ops::{ControlFlow, Range};
 
@@ -16,15 +16,15 @@ use crate::routing::Result;
 use crate::routing::errors::unexpected_response;
 use crate::routing::fan_out::{divide, fan_out, owned_slots};
 
-/// A shard lists no further marks once those of its page have this size.
+/// The size at which a shard ends its page.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 impl MigrationScanner {
-    /// Returns up to `limit` marks that follow the one of the entity `after`, or the first ones if that is empty. They
-    /// are in the order of their slots, and then of their ids. The page's `count` is the number of all that follow, or
-    /// at least `count_max` if there are more.
+    /// Returns up to `limit` dirty markers that follow that of the entity `after`, or the first ones if that is empty.
+    /// They are in the order of their slots, and then of their ids. The page's `count` is the number of all that
+    /// follow, or at least `count_max` if there are more.
     ///
-    /// Each shard reports every mark that was committed before this call and has not been cleared. A page may be
+    /// Each shard reports every marker that was committed before this call and has not been cleared. A page may be
     /// shorter than `limit` without being the last, which is empty.
     ///
     /// # Errors
@@ -55,7 +55,7 @@ impl MigrationScanner {
         pages.sort_by_key(|page| page.slots.map(|slots| slots.first_slot));
         let mut all = MarkPage::default();
         for page in pages {
-            // After a shard that has listed only some of its marks, the next page must continue with the others.
+            // After a shard that has listed only some of its markers, the next page must continue with the others.
             if all.items.len() as u64 == all.count {
                 all.items.extend(page.items);
             }
@@ -80,7 +80,7 @@ impl MigrationScanner {
         }
     }
 
-    /// Reads the marks of a shard that this node leads.
+    /// Reads the dirty markers of a shard that this node leads.
     pub async fn serve_marks(&self, list: ListMarks) -> response::Kind {
         let asked = list.slots.map(slots::of_message);
         let first = asked.as_ref().map(|asked| asked.start);

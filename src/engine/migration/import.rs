@@ -1,10 +1,11 @@
-//! Sends copies and marks to their entities (`src/machine/import.rs`).
+//! Sends copies and dirty markers to their entities (`src/machine/import.rs`).
 //!
 //! # Contract
 //! A run of any size is sent in chunks, of which one is in memory at a time. An interrupted copy keeps what it has
 //! sent, and [`Router::inspect_import`] tells the next copier where to continue.
 //!
-//! A `mark` is the counter of the entity's mark from before the source was read, or 0 if it was not read.
+//! A `marker_counter` is the counter of the entity's dirty marker from before the source was read, or 0 if the marker
+//! was not read.
 
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub struct RunImport {
     router: Router,
     entity: EntityId,
-    mark: u64,
+    marker_counter: u64,
     run_id: String,
     chunk: Vec<History>,
     chunk_bytes: usize,
@@ -43,17 +44,17 @@ pub struct RunImport {
 }
 
 impl Router {
-    /// Marks an entity for copying. Returns `true` once the mark is committed, and `false` if the namespace accepts no
-    /// such mark in its current phase.
+    /// Adds a dirty marker to an entity. Returns `true` once it is committed, and `false` if the namespace accepts no
+    /// marker from this sender in its current phase.
     ///
     /// # Errors
-    /// As [`Router::call`]. The mark may then exist or not.
-    pub async fn add_mark(&self, entity: &EntityId, mark: AddMark, deadline: Instant) -> Result<bool> {
-        self.call(entity, mark, deadline).await
+    /// As [`Router::call`]. The marker may then exist or not.
+    pub async fn add_mark(&self, entity: &EntityId, marker: AddMark, deadline: Instant) -> Result<bool> {
+        self.call(entity, marker, deadline).await
     }
 
-    /// Reports that an entity has been copied as of its mark's `counter`. Returns whether a mark remains, because the
-    /// entity was marked again or its copy is unsettled.
+    /// Reports that an entity has been copied as of its dirty marker's `counter`. Returns whether the marker remains,
+    /// because the entity was marked dirty again or its copy is unsettled.
     ///
     /// # Errors
     /// As [`Router::call`].
@@ -70,11 +71,11 @@ impl Router {
     }
 
     /// Begins to copy a run. It needs only the events that [`Router::inspect_import`] reports as missing.
-    pub fn begin_import(&self, entity: &EntityId, run_id: &str, mark: u64) -> RunImport {
+    pub fn begin_import(&self, entity: &EntityId, run_id: &str, marker_counter: u64) -> RunImport {
         RunImport {
             router: self.clone(),
             entity: entity.clone(),
-            mark,
+            marker_counter,
             run_id: run_id.into(),
             chunk: Vec::new(),
             chunk_bytes: 0,
@@ -88,20 +89,25 @@ impl Router {
     ///
     /// # Errors
     /// As [`RunImport::finish`].
-    pub async fn import_schedule(&self, entity: &EntityId, mark: u64, schedule: ImportSchedule) -> Result<()> {
-        self.send_import(entity, mark, Kind::Schedule(schedule.into())).await.map(drop)
+    pub async fn import_schedule(
+        &self,
+        entity: &EntityId,
+        marker_counter: u64,
+        schedule: ImportSchedule,
+    ) -> Result<()> {
+        self.send_import(entity, marker_counter, Kind::Schedule(schedule.into())).await.map(drop)
     }
 
     /// Deletes the copy of a run, or of the entity's schedule, if there is one. Nobody is notified.
     ///
     /// # Errors
     /// As [`RunImport::finish`].
-    pub async fn remove_copy(&self, entity: &EntityId, run_id: &str, mark: u64) -> Result<()> {
-        self.send_import(entity, mark, Kind::Remove(run_id.into())).await.map(drop)
+    pub async fn remove_copy(&self, entity: &EntityId, run_id: &str, marker_counter: u64) -> Result<()> {
+        self.send_import(entity, marker_counter, Kind::Remove(run_id.into())).await.map(drop)
     }
 
-    async fn send_import(&self, entity: &EntityId, mark: u64, kind: Kind) -> Result<ImportProgress> {
-        let (import, deadline) = (copy(mark, kind), Instant::now() + INPUT_TIMEOUT);
+    async fn send_import(&self, entity: &EntityId, marker_counter: u64, kind: Kind) -> Result<ImportProgress> {
+        let (import, deadline) = (copy(marker_counter, kind), Instant::now() + INPUT_TIMEOUT);
         loop {
             match self.call(entity, import.clone(), deadline).await {
                 Err(rejection)
@@ -123,7 +129,7 @@ impl RunImport {
     /// As [`RunImport::finish`]. The import has then ended.
     pub async fn push(&mut self, batch: History) -> Result<()> {
         let (Some(first), Some(last)) = (batch.events.first(), batch.events.last()) else { return Ok(()) };
-        // The entity would take an event that goes back for a repeated one.
+        // The entity would ignore an event with an earlier id as a duplicate, so the order is checked here.
         if let Some(previous) = self.last_event_id.replace(last.event_id)
             && previous.checked_add(1) != Some(first.event_id)
         {
@@ -163,7 +169,7 @@ impl RunImport {
         (self.chunk_bytes, self.chunk_events) = (0, 0);
         self.has_sent |= state.is_none();
         let part = ImportRun { run_id: self.run_id.clone(), batches, state, pending_events: Vec::new() };
-        let outcome = self.router.send_import(&self.entity, self.mark, Kind::Run(part.into())).await;
+        let outcome = self.router.send_import(&self.entity, self.marker_counter, Kind::Run(part.into())).await;
         if outcome.as_ref().is_err_and(|rejection| rejection.code == code::INVALID_ARGUMENT) {
             self.discard().await;
         }
@@ -195,7 +201,7 @@ pub fn into_batches(events: Vec<HistoryEvent>) -> Vec<History> {
     batches
 }
 
-fn copy(mark: u64, kind: Kind) -> Import {
-    // Copies need not be told apart.
-    Import { id: 1, is_copy: true, mark, kind: Some(kind) }
+fn copy(marker_counter: u64, kind: Kind) -> Import {
+    // All copies share one import id, so that any copier can continue another's import.
+    Import { id: 1, is_copy: true, mark: marker_counter, kind: Some(kind) }
 }

@@ -23,7 +23,7 @@ use crate::time::UnixNanos;
 pub enum Row {
     /// The entity record.
     Entity(Option<record::Entity>),
-    /// A copy of the entity record's mark, in the table from which marks are listed.
+    /// A copy of the entity record's dirty marker, in the table from which markers are listed.
     Mark(Option<Box<record::Mark>>),
     /// A schedule's definition.
     Schedule(Option<Arc<record::Schedule>>),

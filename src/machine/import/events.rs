@@ -20,7 +20,7 @@ use crate::time::{SECOND, duration_nanos, nanos};
 use crate::workflow::event;
 use crate::{Limits, activity, nexus, reply, validate};
 
-/// Task ids leave room for those of later events and runs.
+/// The highest task id of an imported event, so that those of later events and runs cannot overflow.
 const TASK_ID_MAX: i64 = i64::MAX / 2;
 
 /// Returns the events from `next_event_id` on, in their batches.
@@ -72,8 +72,8 @@ pub(super) fn complete_start(first: &mut HistoryEvent, entity: &EntityId, limits
     Ok(())
 }
 
-/// Checks the run's next event, and takes from it what folding does not. If `has_all_pending`, whatever the event
-/// continues or ends must be pending.
+/// Checks the run's next event, and applies the effects that folding leaves out. If `has_all_pending`, whatever the
+/// event continues or ends must be pending.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if the event cannot be the next one.

@@ -1,9 +1,10 @@
-//! Marks, which say that an entity must be copied from a migration's source.
+//! Dirty markers, which record that an entity must be copied from a migration's source.
 //!
 //! # Contract
-//! Whoever learns of a change at the source marks its entity afterwards. The copier reads the mark's counter, then the
-//! source, imports what it has read, and clears the mark with that counter. The mark stays if the counter has moved on,
-//! or if the copy is unsettled. So an entity without a mark has every change for which it was ever marked.
+//! Whoever learns of a change at the source then adds a dirty marker to its entity. The copier reads the marker's
+//! counter, reads the source, imports what it has read, and clears the marker with that counter. The marker stays if
+//! its counter has changed, or if the copy is unsettled. So an entity without a marker has every change for which one
+//! was ever added.
 
 use bristlecone_proto::entity::{AddMark, Rejection, Reply, reply::Kind};
 use bristlecone_proto::record::Mark;
@@ -13,7 +14,8 @@ use crate::entity::draft::Draft;
 use crate::entity::ids;
 use crate::{Step, reply};
 
-/// Maximum number of runs that a mark names. The copier may fill only a part, because it can retry without harm.
+/// Maximum number of runs that a marker names. The copier has a lower limit than the migration proxy, because it can
+/// retry without harm.
 const RUNS_MAX: usize = 1_024;
 const COPIER_RUNS_MAX: usize = 256;
 
@@ -26,7 +28,7 @@ pub(crate) fn add(mut draft: Draft<'_>, input: &AddMark) -> Step {
     let mark = record.mark.get_or_insert_with(|| Mark { floor: counter, ..Mark::default() }.into());
     mark.counter = counter;
     let before = mark.runs.len();
-    // A client may name anything as a run, but no source has a run with such an id.
+    // A client may send any run id, but only a UUID can name a run at the source.
     mark.runs.extend(input.run_ids.iter().filter(|id| ids::is_uuid(id)).map(|id| (id.clone(), counter)));
     if mark.runs.len() > before.max(if input.is_from_gateway { RUNS_MAX } else { COPIER_RUNS_MAX }) {
         return draft.reject(reply::busy_workflow("too many runs of this workflow are waiting to be copied"));
@@ -46,10 +48,10 @@ pub(crate) fn clear(mut draft: Draft<'_>, counter: u64) -> Step {
     draft.finish(answer(remains))
 }
 
-/// Checks that an import whose sender read the counter `read` does not follow one that read the source later.
+/// Checks that no import with a later view of the source has been applied. `read` is the counter that the sender read.
 ///
 /// # Errors
-/// `ABORTED` if it may.
+/// `ABORTED` if one may have been.
 pub(super) fn admit_import(draft: &mut Draft<'_>, read: u64) -> Result<(), Rejection> {
     if read == 0 {
         return Ok(());

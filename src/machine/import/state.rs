@@ -18,7 +18,7 @@ use crate::workflow::event::{self, Link};
 use crate::workflow::{fold, reset};
 use crate::{activity, callback, reply};
 
-/// Counts from a source leave room to go on counting.
+/// Imported counters are capped, so that incrementing them cannot overflow.
 const ATTEMPT_MAX: i32 = i32::MAX / 2;
 const TRANSITIONS_MAX: i64 = i64::MAX / 2;
 

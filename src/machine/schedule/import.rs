@@ -22,7 +22,7 @@ use crate::time::{UnixNanos, nanos, timestamp};
 
 /// Search budget for finding out whether a recent action ran at a time of the spec.
 const MATCH_PROBES: usize = 4_000;
-/// Counts from a source leave room to go on counting.
+/// Imported counters are capped, so that incrementing them cannot overflow.
 const COUNT_MAX: i64 = i64::MAX / 2;
 
 /// Creates the schedule, or replaces its earlier copy.

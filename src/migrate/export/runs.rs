@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! The runs of a workflow id are imported one at a time, oldest first, and each gets higher task ids than the one
-//! before. Temporal takes a run with lower ones for the loser of a conflict, and applies its signals to the newer run.
-//! A run that exists is never imported again, because Temporal would report success and keep the old events.
+//! before. Temporal treats a run with lower task ids as the loser of a replication conflict, and applies its signals to
+//! the newer run. A run that exists is never imported again, because Temporal would report success and keep the old
+//! events.
 
 use std::collections::BTreeMap;
 
@@ -36,12 +37,12 @@ use crate::temporal::errors::is_invalid_search_attribute;
 
 /// Enough to reach Temporal's default rate limit if a call takes 25 ms.
 pub(super) const CONCURRENT_COPIES: usize = 64;
-/// A copy holds about one page of events, in up to three forms. So only a few may be of runs that are not known to be
-/// smaller than `SMALL_RUN_BYTES`.
+/// A copy holds about one page of events, in up to three forms. This limits the concurrent copies of runs that may be
+/// larger than `SMALL_RUN_BYTES`.
 pub(super) const LARGE_COPIES: usize = 8;
 const SMALL_RUN_BYTES: usize = 64 << 10;
 const PAGE_EVENTS: u32 = 256;
-/// An import request gets no further batch at this size. Temporal accepts 4 MiB.
+/// The size at which an import request is sent. Temporal accepts 4 MiB.
 const REQUEST_BYTES: usize = 1 << 20;
 /// A closed run that Temporal would delete within this many nanoseconds is not copied.
 const RETENTION_MARGIN: i64 = 300_000_000_000;
@@ -87,7 +88,8 @@ impl Export<'_> {
                 runs.retain(|run| run.schedule.is_some() == is_schedule);
                 self.copy_all(runs, Part::Open).await?;
             }
-            // Timers run in Temporal from the import on, and a relative that was not there yet has missed the news.
+            // Timers run in Temporal as soon as a run is imported. If a run timed out before its parent or child was
+            // imported, that relative was never notified.
             let earliest = self.state.lock().family_timeout.take();
             if let Some((_, workflow_id)) = earliest.filter(|(time, _)| *time <= self.ctx.clock.wall()) {
                 let reason =
@@ -221,6 +223,7 @@ impl Export<'_> {
         }
         if after.is_some() {
             self.send_batches(&mut request).await?;
+            // The empty request commits the import.
             self.send_batches(&mut request).await?;
         }
         Ok(Some(digests))
@@ -240,7 +243,7 @@ impl Export<'_> {
         Ok(history.encode_to_vec().into())
     }
 
-    /// Sends the request's batches and takes them out of it.
+    /// Sends the request's batches, and clears them. A request without batches commits the import.
     async fn send_batches(&self, request: &mut ImportRequest) -> Result<()> {
         let response: ImportResponse = match self.target.call(ADMIN_SERVICE, "ImportWorkflowExecution", &*request).await
         {
@@ -298,8 +301,8 @@ impl Export<'_> {
         }
     }
 
-    /// Repeats what an operator has done to an activity, which no event records. Its attempts are counted from 1 again,
-    /// so those that it has used are taken off its limit.
+    /// Copies an activity's changed options and its pause, which no event records. Temporal restarts its attempts at 1,
+    /// so the attempts that it has used are subtracted from its maximum.
     async fn copy_activity_state(&self, execution: &WorkflowExecution, activity: &record::Activity) -> Result<()> {
         let (namespace, execution, id) = (self.target.name(), Some(execution.clone()), activity.activity_id.clone());
         let mut retry_policy = activity.retry_policy.clone();
@@ -343,7 +346,7 @@ impl Export<'_> {
     }
 }
 
-/// Hashes an event, without what an import or a read may change.
+/// Hashes an event, without the fields that an import or a read may change.
 fn digest(mut event: HistoryEvent) -> u64 {
     event.task_id = 0;
     let search_attributes = match &mut event.attributes {

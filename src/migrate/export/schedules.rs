@@ -1,11 +1,11 @@
-//! Creates a schedule in Temporal, so that each of its times is taken exactly once.
+//! Creates a schedule in Temporal, so that the action for each scheduled time runs exactly once.
 //!
 //! # Contract
-//! This cluster has taken the times up to `processed`, and the new schedule takes those after its creation. A backfill
-//! covers the times in between, and the actions that were waiting here. One of those that is not at a time of the
-//! spec is triggered instead. Every request can be repeated.
+//! This cluster has handled the scheduled times up to `processed`, and the new schedule handles those after its
+//! creation. A backfill covers the times in between, and the actions that were buffered here. A buffered action whose
+//! time does not match the spec is triggered instead. Every request is idempotent.
 //!
-//! Jitter is added only after that backfill. Otherwise Temporal would take a time twice if it is due before the
+//! Jitter is added only after that backfill. Otherwise Temporal would run an action twice if it is due before the
 //! creation, but delayed until after it.
 
 use bristlecone_machine::schedule::automatic_starts_max;
@@ -26,7 +26,7 @@ use super::{Error, Export, Result};
 use crate::source::as_scheduler;
 use crate::temporal::errors::is_stale_conflict_token;
 
-/// Temporal takes all times of a patch in one step if there are fewer than ten.
+/// Temporal handles all times of a patch in one step if there are fewer than ten.
 const TIMES_PER_PATCH: usize = 9;
 /// The notes of a schedule until the update that gives it its jitter, its remaining actions and its own notes.
 const UNFINISHED: &str = "Being exported from Bristlecone";
@@ -123,7 +123,7 @@ impl Export<'_> {
         Ok(())
     }
 
-    /// Returns the times that neither side takes by itself.
+    /// Returns the scheduled times after this cluster stopped and before the new schedule was created.
     async fn missed_times(&self, definition: &Schedule, head: &ScheduleHead, created: i64) -> Result<Vec<Timestamp>> {
         let window = duration_nanos(definition.policies.as_ref().and_then(|it| it.catchup_window.as_ref()));
         let earliest = created.saturating_sub(window).max(head.update_time.as_ref().map_or(0, nanos));
@@ -135,7 +135,7 @@ impl Export<'_> {
         self.matching_times(&definition.schedule_id, after, created).await
     }
 
-    /// Returns the patches that take the buffered actions and then the `missed` times, in order.
+    /// Returns the patches that run the buffered actions and then the `missed` times, in order.
     async fn patches(
         &self,
         id: &str,
@@ -178,7 +178,7 @@ impl Export<'_> {
         Ok(times.start_time)
     }
 
-    /// Returns whether Temporal has made the schedule of its newer kind, which is not a workflow.
+    /// Returns whether Temporal has created a CHASM schedule, which no workflow runs.
     async fn is_chasm(&self, id: &str) -> Result<bool> {
         let execution = Some(WorkflowExecution { workflow_id: EntityKind::Schedule.encode(id), run_id: String::new() });
         let request = api::DescribeWorkflowExecutionRequest { namespace: self.target.name(), execution };
@@ -217,9 +217,9 @@ fn is_unfinished(described: &api::DescribeScheduleResponse) -> bool {
     described.schedule.as_ref().and_then(|it| it.state.as_ref()).is_some_and(|state| state.notes == UNFINISHED)
 }
 
-/// Compares what decides when a schedule starts what. Each server fills in other defaults elsewhere.
+/// Compares the spec, the action and the pause. Other fields may differ, because each server fills in its own defaults.
 fn is_equivalent(ours: &schedule::Schedule, theirs: &schedule::Schedule) -> bool {
-    let essence = |it: &schedule::Schedule| {
+    let compared_fields = |it: &schedule::Schedule| {
         let start = it.action.clone().and_then(|action| action.action).map(|action| {
             let schedule::schedule_action::Action::StartWorkflow(start) = action;
             (start.workflow_id, start.workflow_type, start.task_queue.map(|queue| queue.name), start.input)
@@ -228,5 +228,5 @@ fn is_equivalent(ours: &schedule::Schedule, theirs: &schedule::Schedule) -> bool
         let times = (spec.structured_calendar, spec.interval, spec.exclude_structured_calendar, spec.timezone_name);
         (start, times, it.state.as_ref().is_some_and(|state| state.paused))
     };
-    essence(ours) == essence(theirs)
+    compared_fields(ours) == compared_fields(theirs)
 }

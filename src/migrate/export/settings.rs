@@ -37,7 +37,7 @@ const SYSTEM_QUEUE: &str = "temporal-sys-per-ns-tq";
 /// By default, Temporal's services reload namespaces every two seconds.
 const RELOAD_TIME: Duration = Duration::from_secs(3);
 
-/// Returns the retention for Temporal, which has one for all outcomes: the longest.
+/// Returns the namespace's longest retention, because Temporal has a single retention for all outcomes.
 pub(super) fn retention(namespace: &Namespace) -> prost_types::Duration {
     let own = duration_nanos(namespace.retention.as_ref()).max(RETENTION_MIN);
     duration(retention::of_data(&namespace.data).into_values().fold(own, i64::max))
@@ -51,11 +51,11 @@ impl Export<'_> {
         if self.state.lock().copied_settings.as_ref() == Some(&namespace) {
             return Ok(());
         }
-        self.target.resolve(&self.rename.to_id).await?;
+        self.target.refresh_namespace_cache(&self.rename.to_id).await?;
         self.update_namespace(&namespace).await.map_err(|error| error.about("the namespace's settings"))?;
         self.add_search_attributes(&namespace).await.map_err(|error| error.about("the search attributes"))?;
         if is_live {
-            // This is for the hosts that cannot be asked what they know.
+            // Lets Temporal's other services reload the namespace. Only the frontend's cache can be checked.
             sleep(RELOAD_TIME).await;
         }
         self.retry(|| self.check_search_attributes(&namespace)).await?;
@@ -127,7 +127,8 @@ impl Export<'_> {
         }
     }
 
-    /// Copies the versions that are current, ramping or draining. The others come back when their workers poll.
+    /// Copies the versions that are current, ramping or draining. Temporal registers the others when their workers
+    /// poll.
     async fn copy_deployment(&self, deployment: &DeploymentEntry) -> Result<()> {
         let (name, manager) = (&deployment.record.name, &deployment.record.manager_identity);
         let (subject, routing) = (format!("worker deployment {name:?}"), deployment.record.routing.clone());
@@ -138,13 +139,13 @@ impl Export<'_> {
             deployment.versions().partition(|it| matches!(it.info.status(), Current | Ramping | Draining));
         // A version drains only if it has been current. Otherwise it would seem safe to stop its workers.
         let draining = in_use.iter().filter(|it| it.info.status() == Draining);
-        let mut successive: Vec<String> = draining.map(|it| it.version.build_id.clone()).collect();
-        if routing.current_deployment_version.is_some() || !successive.is_empty() {
-            successive.push(routing.current_deployment_version.unwrap_or_default().build_id);
+        let mut current_in_turn: Vec<String> = draining.map(|it| it.version.build_id.clone()).collect();
+        if routing.current_deployment_version.is_some() || !current_in_turn.is_empty() {
+            current_in_turn.push(routing.current_deployment_version.unwrap_or_default().build_id);
         }
         let is_ramping = routing.ramping_deployment_version.is_some() || routing.ramping_version_percentage > 0.0;
-        let exists = is_ramping || !successive.is_empty();
-        for build_id in successive {
+        let exists = is_ramping || !current_in_turn.is_empty();
+        for build_id in current_in_turn {
             let request = api::SetWorkerDeploymentCurrentVersionRequest {
                 namespace: self.target.name(),
                 deployment_name: name.clone(),
@@ -190,7 +191,7 @@ impl Export<'_> {
             };
             self.change(&subject, "SetWorkerDeploymentManager", &request).await?;
         }
-        let message = "come back when their workers poll, without their metadata";
+        let message = "are registered again when their workers poll, without their metadata";
         self.note("deployment versions that are inactive or drained", message, idle.len());
         Ok(())
     }

@@ -20,7 +20,7 @@ use crate::temporal::{self, Client, OPERATOR_SERVICE, WORKFLOW_SERVICE};
 /// The key in the namespace's data that holds its [`Stage`].
 pub(super) const STAGE_KEY: &str = "bristlecone.export";
 
-/// How far the copy in Temporal has come.
+/// What the copy in Temporal contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// It has only closed runs, which never change, so a later export can use them.
@@ -38,8 +38,8 @@ pub(super) struct Target {
     origin: String,
 }
 
-/// Checks that Temporal accepts imports, and creates the namespace of `client` unless it is there, and empty but for
-/// the closed runs of an earlier export. Returns its id.
+/// Checks that Temporal accepts imports, and creates the namespace of `client` if it does not exist. An existing one
+/// must be empty, except for the closed runs of an earlier export. Returns its id.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` with the remedy, or `UNAVAILABLE` if Temporal does not respond.
@@ -120,9 +120,10 @@ impl Target {
         Ok(self.describe().await?.filter(|info| info.id == id).and_then(|info| self.stage_of(&info)))
     }
 
-    /// Makes sure that the frontend takes the name for the namespace with the id `id`. Its cache may still have a
-    /// deleted one, and imports would go there. A task token makes it load a namespace by id, and compare the two.
-    pub(super) async fn resolve(&self, id: &str) -> Result<()> {
+    /// Checks that Temporal's frontend resolves the namespace's name to `id`. Its cache may still hold a deleted
+    /// namespace of that name, and imports would go there. A task token makes it load a namespace by id, and compare
+    /// the two.
+    pub(super) async fn refresh_namespace_cache(&self, id: &str) -> Result<()> {
         // The id is the first field of a token. This one names no task, so the call has no effect.
         let task_token = prost::Message::encode_to_vec(&id.to_owned()).into();
         let probe =
@@ -130,7 +131,7 @@ impl Target {
         match self.workflow::<()>("RecordActivityTaskHeartbeat", &probe).await {
             Err(status) if is_transient(&status) => Err(status.into()),
             Err(status) if is_namespace_mismatch(&status) => {
-                Err(Error::Transient("Temporal still takes the name for that of a deleted namespace".into()))
+                Err(Error::Transient("Temporal's namespace cache is stale".into()))
             }
             _ => Ok(()),
         }
@@ -154,11 +155,11 @@ impl Target {
     }
 
     async fn prepare(&self, namespace: &Namespace) -> Result<String> {
-        let way_back = source::way_back(&self.client).await.map_err(|error| match error {
+        let blocker = source::export_blocker(&self.client).await.map_err(|error| match error {
             source::Error::Call(status) => Error::from(status),
             source::Error::Stale | source::Error::Refused(_) => Error::Permanent(error.to_string()),
         });
-        if let Some(reason) = way_back? {
+        if let Some(reason) = blocker? {
             return Err(Error::Permanent(format!("Temporal cannot import workflows: {reason}")));
         }
         let name = self.name();
@@ -173,10 +174,10 @@ impl Target {
             let missing = || Error::Transient("Temporal does not show the new namespace yet".into());
             let id = self.describe().await?.ok_or_else(missing)?.id;
             // Otherwise Temporal's own worker for it may poll a deleted namespace of that name for a minute.
-            drop(self.resolve(&id).await);
+            drop(self.refresh_namespace_cache(&id).await);
             return Ok(id);
         };
-        self.resolve(&info.id).await?;
+        self.refresh_namespace_cache(&info.id).await?;
         let is_earlier_copy = self.stage_of(&info) == Some(Stage::Closed);
         let query = if is_earlier_copy { "ExecutionStatus = 'Running'" } else { "" };
         let count = api::CountWorkflowExecutionsRequest { namespace: name.clone(), query: query.into() };

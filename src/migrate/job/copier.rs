@@ -1,8 +1,9 @@
-//! Copies the marked entities.
+//! Copies the entities that have a dirty marker.
 //!
 //! # Contract
-//! The mark is read before Temporal, and cleared only if it has not changed since. The runs that an event names are
-//! marked before the event is imported, because it is never read again.
+//! The copier reads an entity's marker before it reads Temporal, and clears the marker only if it has not changed
+//! since. It marks the runs that an event names as dirty before it imports the event, because it never reads that event
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -26,14 +27,14 @@ use super::writers::Timing;
 use super::{DELETION_MARK, DEPLOYMENT_MARK, Error, HISTORY_KIB_MAX, QUEUE_MARK, Result, call_deadline};
 use crate::source::{self, Metadata, Relative, Run, Source};
 
-/// The pause between two passes, in which the changes of a busy workflow add up to one copy.
+/// The pause between two passes, so that one copy covers several changes of a busy workflow.
 const PASS_PAUSE: Duration = Duration::from_millis(500);
 const PAGE_SIZE: u32 = 500;
 /// The backlog is counted up to this number in each shard.
 const COUNT_MAX: u64 = 10_000;
 /// The entities that are copied at a time during a cutover.
 pub(super) const URGENT_CONCURRENCY: usize = 48;
-/// A run is left alone for a second for each MiB of its history, up to this many.
+/// The next copy of a run is deferred by a second for each MiB of its history, up to this many seconds.
 const LARGE_DELAY_SECONDS_MAX: u64 = 30;
 const DEFERRALS_MAX: usize = 10_000;
 
@@ -61,13 +62,13 @@ enum CurrentRun {
     Replaced,
 }
 
-/// What a pass over the marks has left.
+/// The result of one pass over the dirty markers.
 #[derive(Debug, Default)]
 pub(super) struct Pass {
-    /// The marks that it found.
-    pub marks: usize,
-    /// Why one of them could not be cleared, although it may be later.
-    pub obstacle: Option<String>,
+    /// The number of markers that it found.
+    pub markers: usize,
+    /// Why one of the markers remains, although a later pass may clear it.
+    pub blocker: Option<String>,
     failure: Option<Error>,
     refused: Vec<Finding>,
 }
@@ -75,7 +76,7 @@ pub(super) struct Pass {
 /// The outcome of copying an entity.
 #[derive(Debug, Default)]
 pub(super) struct Copied {
-    /// Why it must be copied again, whether or not anything marks it.
+    /// Why it must be copied again, even if nothing marks it dirty again.
     pub unsettled: Option<String>,
     /// The size of the largest history that was read.
     history_bytes: u64,
@@ -86,8 +87,8 @@ struct Workflow<'a> {
     session: &'a Session<'a>,
     source: Source,
     entity: &'a EntityId,
-    mark: u64,
-    /// The runs that are copied, and so need no mark if another of them names them.
+    marker_counter: u64,
+    /// The runs that are being copied. They need no dirty marker when one of them names another.
     run_ids: Vec<String>,
 }
 
@@ -109,7 +110,7 @@ impl Session<'_> {
         }
     }
 
-    /// Copies each marked entity once. A pass that `is_urgent` leaves none alone.
+    /// Copies each dirty entity once.
     pub async fn pass(&self, urgency: Urgency) -> Result<Pass> {
         self.deferrals.lock().retain(|_, it| urgency == Urgency::Background && it.until > Instant::now());
         let (mut pass, mut after) = (Pass::default(), String::new());
@@ -118,9 +119,9 @@ impl Session<'_> {
             self.progress.lock().counts.backlog = page.count;
             let Some(last) = page.items.last() else { break };
             after.clone_from(&last.encoded_id);
-            pass.marks += page.items.len();
+            pass.markers += page.items.len();
             let is_last = page.count <= page.items.len() as u64;
-            let copies = stream::iter(page.items).map(|item| self.copy_marked(item));
+            let copies = stream::iter(page.items).map(|item| self.copy_dirty(item));
             let concurrency = match urgency {
                 Urgency::Background => self.concurrency(),
                 Urgency::Urgent => URGENT_CONCURRENCY,
@@ -143,15 +144,15 @@ impl Session<'_> {
         Ok(pass)
     }
 
-    /// Copies a marked entity, unless it is left alone. Returns why it is unsettled.
-    async fn copy_marked(&self, item: Item) -> Result<Option<String>> {
+    /// Copies a dirty entity, unless it is deferred. Returns why it is unsettled.
+    async fn copy_dirty(&self, item: Item) -> Result<Option<String>> {
         let deferral = self.deferrals.lock().get(&item.encoded_id).cloned();
         if let Some(Deferral { error, .. }) = deferral {
             return error.map_or(Ok(None), Err);
         }
-        let (mark, (kind, business_id)) = (item.mark.unwrap_or_default(), EntityKind::decode(&item.encoded_id));
+        let (marker, (kind, business_id)) = (item.mark.unwrap_or_default(), EntityKind::decode(&item.encoded_id));
         let entity = self.entity(kind, business_id);
-        let outcome = self.copy(&entity, mark.runs.into_keys().collect(), mark.counter, None).await;
+        let outcome = self.copy(&entity, marker.runs.into_keys().collect(), marker.counter, None).await;
         let delay = delay_after(&outcome);
         if !delay.is_zero() && self.deferrals.lock().len() < DEFERRALS_MAX {
             let deferral = Deferral { until: Instant::now() + delay, error: outcome.as_ref().err().cloned() };
@@ -159,47 +160,48 @@ impl Session<'_> {
         }
         let unsettled = outcome?.unsettled;
         if unsettled.is_none() {
-            self.ctx.router.clear_mark(&entity, mark.counter, call_deadline()).await?;
+            self.ctx.router.clear_mark(&entity, marker.counter, call_deadline()).await?;
         }
         Ok(unsettled.map(|reason| format!("{}: {reason}", subject(&entity))))
     }
 
-    /// Copies a schedule, or a workflow's current run and the `named` ones. `mark` is the counter that the caller has
-    /// read, or 0 if it will add a mark unless the outcome is settled. `seen` is what the copy has of the first named
-    /// run.
+    /// Copies a schedule, or a workflow's current run and the `named` ones. `marker_counter` is the counter of the
+    /// dirty marker that the caller has read. It is 0 if the caller has read none, and will add one unless the outcome
+    /// is settled. `seen` is what the copy has of the first named run.
     pub async fn copy(
         &self,
         entity: &EntityId,
         named: Vec<String>,
-        mark: u64,
+        marker_counter: u64,
         seen: Option<ImportProgress>,
     ) -> Result<Copied> {
         match entity.kind() {
             EntityKind::Workflow => {
                 let id = entity.business_id();
                 let deployment = id.strip_prefix(DEPLOYMENT_MARK).map(Metadata::Deployment);
-                // A workflow may have such an id too.
+                // A real workflow may have an id with such a prefix, so the id is also copied as a workflow.
                 if let Some(part) = deployment.or(id.strip_prefix(QUEUE_MARK).map(Metadata::Queue)) {
                     Box::pin(self.copy_metadata(part)).await?;
                 }
                 if let Some(deleted) = id.strip_prefix(DELETION_MARK)
-                    && !Box::pin(self.follow_deletion(deleted, &named)).await?
+                    && !Box::pin(self.copy_deletion(deleted, &named)).await?
                 {
                     return Ok(Copied::unsettled("Temporal has not deleted it yet"));
                 }
-                let workflow = Workflow { session: self, source: self.source().await?, entity, mark, run_ids: named };
+                let workflow =
+                    Workflow { session: self, source: self.source().await?, entity, marker_counter, run_ids: named };
                 Box::pin(workflow.copy(seen)).await
             }
-            EntityKind::Schedule => Box::pin(self.copy_schedule(entity, mark)).await,
+            EntityKind::Schedule => Box::pin(self.copy_schedule(entity, marker_counter)).await,
             EntityKind::Activity | EntityKind::NexusOperation => {
                 Err(Error::Refused { subject: subject(entity), message: "a standalone execution cannot move".into() })
             }
         }
     }
 
-    /// Removes the copies of runs that Temporal deletes. Returns `false` if one could still be copied again, which only
-    /// its deletion there or the seal rules out.
-    async fn follow_deletion(&self, workflow_id: &str, run_ids: &[String]) -> Result<bool> {
+    /// Removes the copies of runs that Temporal is deleting. Returns `false` while a run could still be copied again,
+    /// which is until Temporal has deleted it or the namespace is sealed.
+    async fn copy_deletion(&self, workflow_id: &str, run_ids: &[String]) -> Result<bool> {
         let (source, entity) = (self.source().await?, self.entity(EntityKind::Workflow, workflow_id));
         if self.inspect(&entity, "").await?.mark.is_some() {
             return Ok(false);
@@ -213,25 +215,25 @@ impl Session<'_> {
         Ok(true)
     }
 
-    /// Marks an entity, with runs that may not be its current one.
-    pub async fn mark(&self, entity: &EntityId, run_ids: Vec<String>) -> Result<()> {
-        let mark = AddMark { run_ids, is_from_gateway: false };
-        if self.ctx.router.add_mark(entity, mark, call_deadline()).await? {
+    /// Marks an entity dirty. `run_ids` are the runs to copy besides its current one.
+    pub async fn mark_dirty(&self, entity: &EntityId, run_ids: Vec<String>) -> Result<()> {
+        let marker = AddMark { run_ids, is_from_gateway: false };
+        if self.ctx.router.add_mark(entity, marker, call_deadline()).await? {
             return Ok(());
         }
         Err(Error::Transient("the namespace is no longer being copied".into()))
     }
 
-    /// Marks runs. An empty run id means the current run.
-    pub async fn mark_all(&self, runs: Vec<Relative>) -> Result<()> {
+    /// Marks runs dirty. An empty run id means the current run.
+    pub async fn mark_runs_dirty(&self, runs: Vec<Relative>) -> Result<()> {
         let mut by_workflow: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for Relative { workflow_id, run_id } in runs {
             by_workflow.entry(workflow_id).or_default().extend(Some(run_id).filter(|id| !id.is_empty()));
         }
-        let marks = stream::iter(by_workflow).map(|(workflow_id, run_ids)| async move {
-            self.mark(&self.entity(EntityKind::Workflow, &workflow_id), run_ids.into_iter().collect()).await
+        let writes = stream::iter(by_workflow).map(|(workflow_id, run_ids)| async move {
+            self.mark_dirty(&self.entity(EntityKind::Workflow, &workflow_id), run_ids.into_iter().collect()).await
         });
-        marks.buffer_unordered(URGENT_CONCURRENCY).try_collect().await
+        writes.buffer_unordered(URGENT_CONCURRENCY).try_collect().await
     }
 
     /// Returns what the copy has of a run. An empty id means the current run.
@@ -249,13 +251,13 @@ impl Session<'_> {
 impl Workflow<'_> {
     async fn copy(mut self, seen: Option<ImportProgress>) -> Result<Copied> {
         let (session, entity) = (self.session, self.entity);
-        // In a first copy there is no current run, so what was seen says all, and saves two reads.
+        // In a first copy there is no current run, so `seen` is complete, which saves two reads.
         let (inspected_id, local) = match seen.filter(|seen| seen.current_run_id.is_empty()) {
             Some(seen) => (self.run_ids.first().cloned().unwrap_or_default(), seen),
             None => session.inspect(entity, "").await.map(|local| (local.current_run_id.clone(), local))?,
         };
-        if self.mark == 0 && local.mark.is_some() {
-            return Ok(Copied::unsettled("it is marked"));
+        if self.marker_counter == 0 && local.mark.is_some() {
+            return Ok(Copied::unsettled("it has a dirty marker"));
         }
         let current = self.source.read_run(entity.business_id(), "").await?;
         let current_id = current.as_ref().map(|run| run.run_id.clone()).unwrap_or_default();
@@ -269,7 +271,9 @@ impl Workflow<'_> {
         for run_id in earlier {
             let known = session.inspect(entity, &run_id).await?;
             match self.source.read_run(entity.business_id(), &run_id).await? {
-                None if known.next_event_id > 1 => session.ctx.router.remove_copy(entity, &run_id, self.mark).await?,
+                None if known.next_event_id > 1 => {
+                    session.ctx.router.remove_copy(entity, &run_id, self.marker_counter).await?
+                }
                 None => {}
                 Some(run) if run.is_open() => return Ok(Copied::unsettled("a new run began while it was read")),
                 Some(run) => copied.add(self.copy_run(run, &known, CurrentRun::Unchanged).await?),
@@ -283,7 +287,7 @@ impl Workflow<'_> {
         Ok(copied)
     }
 
-    /// Imports what the copy, which is `known`, lacks of a run.
+    /// Imports the events and the state that the copy of a run lacks. `known` describes that copy.
     async fn copy_run(&self, run: Run, known: &ImportProgress, current: CurrentRun) -> Result<Copied> {
         let mut copied = Copied { unsettled: self.source.unsettled(&run).await?, history_bytes: 0 };
         // An import that was interrupted between two chunks leaves the copy unsettled, whatever its version.
@@ -291,11 +295,11 @@ impl Workflow<'_> {
             !known.is_unsettled && (known.transitions, known.next_event_id) == (run.transitions, run.next_event_id);
         let mut is_waiting = known.is_unsettled;
         let is_recent = run.close_time.is_some_and(|time| nanos(&time) >= self.session.listed_before());
-        if !run.is_open() && copied.unsettled.is_none() && (self.mark != 0 || is_recent) {
-            self.mark_waiting(&run).await?;
+        if !run.is_open() && copied.unsettled.is_none() && (self.marker_counter != 0 || is_recent) {
+            self.mark_parent_and_children_dirty(&run).await?;
         }
-        // Without a mark, a crash after the import would forget that the run is unsettled.
-        let is_recorded = self.mark != 0 || copied.unsettled.is_none();
+        // Without a dirty marker, a crash after the import would forget that the run is unsettled.
+        let is_recorded = self.marker_counter != 0 || copied.unsettled.is_none();
         if is_recorded && (!known.exists || !is_same || current == CurrentRun::Replaced) {
             copied.history_bytes = u64::try_from(run.history_bytes).unwrap_or(0);
             match Box::pin(self.import(&run, known.next_event_id)).await? {
@@ -313,14 +317,14 @@ impl Workflow<'_> {
     async fn import(&self, run: &Run, first: i64) -> Result<std::result::Result<ImportProgress, Rejection>> {
         let session = self.session;
         let _memory = session.memory_for(run).await;
-        let mut import = session.ctx.router.begin_import(self.entity, &run.run_id, self.mark);
+        let mut import = session.ctx.router.begin_import(self.entity, &run.run_id, self.marker_counter);
         let mut history = self.source.history(run, first);
         while let Some(batches) = history.next().await? {
             let mut relatives = Vec::new();
             for event in batches.iter().flat_map(|batch| &batch.events) {
                 self.examine(event, &mut relatives);
             }
-            self.mark_relatives(relatives).await?;
+            self.mark_relatives_dirty(relatives).await?;
             for batch in batches {
                 session.progress.lock().counts.bytes_copied += batch.encoded_len() as u64;
                 if let Err(rejection) = import.push(batch).await {
@@ -332,16 +336,16 @@ impl Workflow<'_> {
         for event in &run.state.buffered_events {
             self.examine(event, &mut relatives);
         }
-        self.mark_relatives(relatives).await?;
+        self.mark_relatives_dirty(relatives).await?;
         Ok(import.finish(run.state.clone()).await)
     }
 
-    /// Marks the parent and the children that a closed run has affected by now, unless their copies are closed too.
-    /// Temporal changes them without changing this run again.
-    async fn mark_waiting(&self, run: &Run) -> Result<()> {
+    /// Marks the parent and the children of a closed run dirty, unless their copies are closed too. Temporal changes
+    /// them without changing this run again.
+    async fn mark_parent_and_children_dirty(&self, run: &Run) -> Result<()> {
         // Until a cutover, the copy of a schedule has no results.
         if let Some(id) = run.schedule_id.as_ref().filter(|_| self.session.migration().phase().is_cutting_over()) {
-            self.session.mark(&self.session.entity(EntityKind::Schedule, id), Vec::new()).await?;
+            self.session.mark_dirty(&self.session.entity(EntityKind::Schedule, id), Vec::new()).await?;
         }
         let mut waiting = Vec::new();
         for relative in run.relatives() {
@@ -351,10 +355,10 @@ impl Workflow<'_> {
                 waiting.push(relative);
             }
         }
-        self.session.mark_all(waiting).await
+        self.session.mark_runs_dirty(waiting).await
     }
 
-    /// Notes who caused a new event, and adds the runs that it names to `relatives`.
+    /// Records which client caused a new event, and adds the runs that it names to `relatives`.
     fn examine(&self, event: &HistoryEvent, relatives: &mut Vec<Relative>) {
         let session = self.session;
         session.add_unconfirmed_write(self.entity.business_id(), event, Timing::BeforeCutover);
@@ -365,10 +369,10 @@ impl Workflow<'_> {
         }
     }
 
-    async fn mark_relatives(&self, mut relatives: Vec<Relative>) -> Result<()> {
+    async fn mark_relatives_dirty(&self, mut relatives: Vec<Relative>) -> Result<()> {
         let own_id = self.entity.business_id();
         relatives.retain(|it| it.workflow_id != own_id || !(it.run_id.is_empty() || self.run_ids.contains(&it.run_id)));
-        self.session.mark_all(relatives).await
+        self.session.mark_runs_dirty(relatives).await
     }
 }
 
@@ -398,14 +402,14 @@ impl Copied {
 impl Pass {
     fn add(&mut self, outcome: Result<Option<String>>) {
         match outcome {
-            Ok(unsettled) => self.obstacle = self.obstacle.take().or(unsettled),
+            Ok(unsettled) => self.blocker = self.blocker.take().or(unsettled),
             Err(Error::Refused { subject, message }) if self.refused.len() < LIST_MAX => {
                 self.refused.push(new_finding(finding::Kind::Refused, &subject, &message, None));
             }
             Err(Error::Refused { .. }) => {}
             // The operator must see a permanent error, so a transient one does not replace it.
             Err(_) if self.failure.as_ref().is_some_and(|known| !known.is_transient()) => {}
-            Err(error) => (self.obstacle, self.failure) = (Some(error.to_string()), Some(error)),
+            Err(error) => (self.blocker, self.failure) = (Some(error.to_string()), Some(error)),
         }
     }
 }
@@ -457,7 +461,7 @@ mod tests {
     fn a_pass_reports_a_permanent_error_before_a_transient_one_and_a_refusal_as_a_finding() {
         let mut pass = Pass::default();
         pass.add(Err(Error::Refused { subject: "workflow a".into(), message: "too large".into() }));
-        assert!(pass.refused.len() == 1 && pass.failure.is_none() && pass.obstacle.is_none());
+        assert!(pass.refused.len() == 1 && pass.failure.is_none() && pass.blocker.is_none());
         pass.add(Err(Error::Permanent("denied".into())));
         pass.add(Err(Error::Transient("down".into())));
         assert_eq!(pass.failure.unwrap().to_string(), "denied");

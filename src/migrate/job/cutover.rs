@@ -1,8 +1,8 @@
 //! The cutover, from the comparison that precedes it to the commit or the rollback.
 //!
 //! # Contract
-//! The commit follows a listing without marks that began after every shard was sealed, while nothing was being copied.
-//! Everything else only shortens the pause, or avoids refused marks.
+//! The cutover commits only after a listing has found no dirty marker. That listing must begin after every shard is
+//! sealed, while nothing is being copied. All other steps only shorten the pause, or keep shards from refusing markers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::sweep::{Compared, Expect};
 use super::{Error, Result, call_deadline};
 use crate::source::{Listing, Metadata};
 
-/// How often a cutover is begun if leaders fail during it.
+/// The most attempts at a cutover that changes of leader may interrupt.
 const ATTEMPTS_MAX: u32 = 4;
 /// How long pausing the schedules and catching up may take.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -87,7 +87,8 @@ impl Session<'_> {
         Ok(attempt.run(began).await.err().map(|error| error.to_string()))
     }
 
-    /// Returns to forwarding. Without a `failure`, another leader began the attempt, and it is made again.
+    /// Returns to the phase `Copying`. Without a `failure`, an earlier leader began the attempt, and the cutover is
+    /// retried.
     pub async fn roll_back(&self, migration: &Migration, failure: Option<String>) -> Result<()> {
         let is_last = migration.cutover.as_ref().is_some_and(|cutover| cutover.attempts >= ATTEMPTS_MAX);
         let interrupted = is_last.then(|| format!("{ATTEMPTS_MAX} attempts were interrupted by a change of leader"));
@@ -115,27 +116,27 @@ impl Attempt<'_> {
             .map_err(|_| Error::Transient("Temporal's schedules could not be paused and copied in time".into()))??;
         self.advance(Phase::Preparing, Phase::Draining).await?;
         self.drain().await;
-        let mut obstacle = None;
-        let paused = timeout_at(Instant::now() + self.pause_max, self.pause(&mut obstacle)).await;
-        paused.map_err(|_| self.too_slow(obstacle))??;
+        let mut blocker = None;
+        let paused = timeout_at(Instant::now() + self.pause_max, self.pause(&mut blocker)).await;
+        paused.map_err(|_| self.too_slow(blocker))??;
         self.advance(Phase::Sealed, Phase::Watching).await
     }
 
     /// Pauses the schedules, and copies until a pass is short enough for the pause.
     async fn prepare(&self, compared: UnixNanos) -> Result<()> {
         let session = self.session;
-        session.mark_schedules(Schedules::All).await;
+        session.mark_schedules_dirty(Schedules::All).await;
         session.retry_forever(|| session.pass(Urgency::Urgent)).await;
         // A schedule remembers only its last ten runs.
         let since = timestamp(compared.saturating_sub(LAG_NANOS_MAX));
         session.copy_listed(Listing::ScheduledSince(since), BTreeSet::new(), Expect::SomeCopied).await;
-        // From here on, only marked deployments and queues are read, so the pause does not grow with their number.
+        // From here on, only dirty deployments and task queues are read, so the pause does not grow with their number.
         session.retry_forever(|| session.copy_metadata(Metadata::All)).await;
         for _ in 0..CATCH_UP_PASSES_MAX {
             let began = Instant::now();
             let pass = session.retry_forever(|| session.pass(Urgency::Urgent)).await;
             session.check_blockers(self.quiet)?;
-            if pass.marks == 0 || began.elapsed() < self.pause_max / 2 {
+            if pass.markers == 0 || began.elapsed() < self.pause_max / 2 {
                 return Ok(());
             }
         }
@@ -161,32 +162,34 @@ impl Attempt<'_> {
 
     /// Makes passes until one leaves no entity unsettled.
     async fn copy_until_settled(&self) {
-        while !self.session.pass(Urgency::Urgent).await.is_ok_and(|pass| pass.obstacle.is_none()) {
+        while !self.session.pass(Urgency::Urgent).await.is_ok_and(|pass| pass.blocker.is_none()) {
             sleep(SETTLE_PAUSE).await;
         }
     }
 
-    /// Makes writes wait, seals the shards, and copies what is left. `obstacle` says what it is waiting for.
-    async fn pause(&self, obstacle: &mut Option<String>) -> Result<()> {
+    /// Makes writes wait, seals the shards, and copies what is left. Keeps `blocker` set to what it is waiting for.
+    async fn pause(&self, blocker: &mut Option<String>) -> Result<()> {
         let session = self.session;
         self.advance(Phase::Draining, Phase::Paused).await?;
         self.await_calls(Calls::Writes, WRITES_TIMEOUT.min(self.pause_max / 4)).await;
         self.advance(Phase::Paused, Phase::Sealed).await?;
-        // A gateway acknowledges a change of the namespace only if it then sees an earlier phase.
+        // The migration proxy acknowledges a change of the namespace's settings only if it then sees an earlier phase.
+        // So this refresh reads every acknowledged change.
         let fence = || async { Ok(session.ctx.data.fence_shards(&session.id, call_deadline()).await?) };
         join(session.retry_forever(fence), session.retry_forever(|| session.refresh())).await;
-        self.copy_until_clean(obstacle).await
+        self.copy_until_clean(blocker).await
     }
 
-    async fn copy_until_clean(&self, obstacle: &mut Option<String>) -> Result<()> {
-        // A deposed leader may still mark an entity in a shard that was listed, and clear one in a shard that was not.
+    async fn copy_until_clean(&self, blocker: &mut Option<String>) -> Result<()> {
+        // One empty listing is not enough. A deposed leader may add a marker in a shard that was already listed, and
+        // then clear one in a shard that was not.
         let mut empty_listings = 0;
         while empty_listings < 2 {
             let outcome = self.session.pass(Urgency::Urgent).await;
-            empty_listings = if outcome.as_ref().is_ok_and(|pass| pass.marks == 0) { empty_listings + 1 } else { 0 };
-            *obstacle = outcome.map_or_else(|error| Some(error.to_string()), |pass| pass.obstacle);
+            empty_listings = if outcome.as_ref().is_ok_and(|pass| pass.markers == 0) { empty_listings + 1 } else { 0 };
+            *blocker = outcome.map_or_else(|error| Some(error.to_string()), |pass| pass.blocker);
             self.session.check_blockers(self.quiet)?;
-            if obstacle.is_some() {
+            if blocker.is_some() {
                 sleep(SETTLE_PAUSE).await;
             }
         }
@@ -205,7 +208,7 @@ impl Attempt<'_> {
         self.session.ask_proxies(ask, timeout).await;
     }
 
-    /// Commits the next phase. It is tried again after an unknown outcome, which a repetition settles.
+    /// Commits the next phase. Retries once. The change is idempotent.
     async fn advance(&self, from: Phase, to: Phase) -> Result<()> {
         match self.session.advance(self.number, from, to, String::new()).await {
             Ok(()) => Ok(()),
@@ -213,8 +216,8 @@ impl Attempt<'_> {
         }
     }
 
-    fn too_slow(&self, obstacle: Option<String>) -> Error {
-        let reason = obstacle.map(|obstacle| format!(" ({obstacle})")).unwrap_or_default();
+    fn too_slow(&self, blocker: Option<String>) -> Error {
+        let reason = blocker.map(|blocker| format!(" ({blocker})")).unwrap_or_default();
         let limit = self.pause_max;
         Error::Transient(format!("the pause would be longer than {limit:?}{reason}; try again, or raise --max-pause"))
     }

@@ -68,7 +68,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Returns the fingerprint of an event, and the one that its call has if it lacked an update id or a task token.
+    /// Returns the two fingerprints that an event's call may have. The second is that of a call without an update id or
+    /// a task token.
     pub(super) fn of_event(self, event: &HistoryEvent) -> [u64; 2] {
         let task = |scheduled_event_id| [self.task(scheduled_event_id), self.task(0)];
         match &event.attributes {
@@ -85,7 +86,7 @@ impl Writer<'_> {
             Some(A::ActivityTaskCompletedEventAttributes(it)) => task(it.scheduled_event_id),
             Some(A::ActivityTaskFailedEventAttributes(it)) => task(it.scheduled_event_id),
             Some(A::ActivityTaskCanceledEventAttributes(it)) => task(it.scheduled_event_id),
-            // Temporal gives a termination without an identity one of its own.
+            // Temporal fills in its own identity for a termination that has none.
             Some(A::WorkflowExecutionTerminatedEventAttributes(_)) if self.identity == "frontend-service" => {
                 [self, Self { identity: "", ..self }].map(|writer| writer.hash(Write::Other, &[]))
             }

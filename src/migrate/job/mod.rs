@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! The job runs on the metadata leader, and is idle in a held cluster. All of its progress is in the migration's
-//! record, the copies and their marks, so any of its futures may be dropped at any time.
+//! record, the copies and their dirty markers, so any of its futures may be dropped at any time.
 //!
 //! The larger steps are boxed. Otherwise each level of nesting has them in its stack frame, and the stack overflows.
 
@@ -44,11 +44,13 @@ use self::session::Session;
 pub use self::status::{sample, summary, warnings};
 use crate::temporal::Dialer;
 
-/// A change of a worker deployment marks the workflow id that is this and its name. Temporal's listing may lack it.
+/// The prefix of the workflow id whose dirty marker stands for a worker deployment. The deployment's name follows.
+/// Temporal's listing lags, so it cannot reveal the change.
 pub const DEPLOYMENT_MARK: &str = "bristlecone-deployment:";
-/// The same for the configuration of a task queue, which Temporal cannot list at all.
+/// The same prefix for the configuration of a task queue, which Temporal cannot list at all.
 pub const QUEUE_MARK: &str = "bristlecone-task-queue:";
-/// The same for a workflow whose named runs Temporal has promised to delete. Nothing there shows that until it has.
+/// The same prefix for a workflow whose runs Temporal is deleting in the background. Temporal does not show that a
+/// deletion is pending.
 pub const DELETION_MARK: &str = "bristlecone-deletion:";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,7 +64,7 @@ const HISTORY_KIB_MAX: u32 = 16 << 10;
 pub struct Context {
     /// Has the migration records.
     pub meta: Meta,
-    /// Writes copies and marks.
+    /// Writes copies and dirty markers.
     pub router: Router,
     /// Reads the copies' histories.
     pub history: HistoryClient,

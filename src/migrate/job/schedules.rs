@@ -4,9 +4,9 @@
 //! A schedule's notes record that a cutover paused it, up to which time it had run, and what the notes were. So a pause
 //! and its record are one write, and a schedule that its owner paused is never resumed.
 //!
-//! A schedule is resumed without its jitter, which comes back after the backfill. Otherwise it would depend on
-//! Temporal's caches whether it takes a time that is due during the pause, but delayed until after it. A CHASM schedule
-//! keeps its jitter: it never takes such a time, and would skip its next one if the jitter came back.
+//! A schedule is resumed without its jitter, which comes back after the backfill. Otherwise Temporal's caches would
+//! decide whether it runs an action that is due during the pause, but delayed until after it. A CHASM schedule keeps
+//! its jitter: it never runs such an action, and would skip its next one if the jitter came back.
 
 use std::collections::BTreeSet;
 
@@ -37,11 +37,14 @@ use crate::source::{Relative, Source, has_manual_actions};
 const PAUSED: &str = "Paused for a move to Bristlecone (";
 /// Follows the time if actions were waiting for a running one.
 const BUFFERED: &str = ", buffered";
-/// The same once it runs again, with the first time that it may have missed, when it was resumed, and its jitter.
+/// The prefix of the notes after the unpause. They have the first time that it may have missed, when it was resumed,
+/// and its jitter.
 const RESUMING: &str = "Resuming after a move to Bristlecone (";
-/// The same with a range of missed times that have been deducted from its remaining actions.
+/// The prefix of the notes before the backfill. They have the range of missed times that was deducted from its
+/// remaining actions.
 const BACKFILLING: &str = "Backfill after a move to Bristlecone (";
-/// The same after the backfill. Only an update can restore the jitter, or leave a schedule without notes.
+/// The prefix of the notes after the backfill. Only an update can restore the jitter, or leave a schedule without
+/// notes.
 const RESUMED: &str = "Resumed after a move to Bristlecone (";
 /// There are up to four steps, and one is repeated if the schedule takes an action meanwhile.
 const RESUME_STEPS_MAX: usize = 8;
@@ -91,10 +94,10 @@ impl Session<'_> {
     }
 
     /// Copies a schedule as its owner left it. During a cutover, it is paused in Temporal first.
-    pub async fn copy_schedule(&self, entity: &EntityId, mark: u64) -> Result<Copied> {
+    pub async fn copy_schedule(&self, entity: &EntityId, marker_counter: u64) -> Result<Copied> {
         let (source, id, now) = (self.source().await?, entity.business_id(), self.ctx.clock.wall());
         let Some(mut description) = source.read_schedule(id).await? else {
-            self.ctx.router.remove_copy(entity, "", mark).await?;
+            self.ctx.router.remove_copy(entity, "", marker_counter).await?;
             return Ok(Copied::default());
         };
         let pause = pause_notes(&description, now);
@@ -110,7 +113,7 @@ impl Session<'_> {
             }
         }
         let processed = undo_pause(&mut description);
-        // A CHASM schedule counts the pause as an update, and no time before an update is taken.
+        // A CHASM schedule counts the pause as an update, and a schedule skips all times before its last update.
         if let Some((info, processed)) = description.info.as_mut().zip(processed) {
             info.update_time = info.update_time.map(|time| timestamp(nanos(&time).clamp(0, processed.max(0))));
         }
@@ -119,18 +122,18 @@ impl Session<'_> {
             Some(time) => Some(timestamp(first_missed(&source, id, &description, time).await? - NANOS_PER_MS)),
             None => None,
         };
-        self.mark_started(&description).await?;
+        self.mark_started_runs_dirty(&description).await?;
         source.check_schedule(id, &description).await?;
         let (description, processed) = (Some(description), Some(timestamp(processed.unwrap_or(now))));
         let mut schedule = ImportSchedule { description, processed, ..ImportSchedule::default() };
-        // A cutover copies every schedule again, so earlier copies can do without the rest.
+        // A cutover copies every schedule again, so earlier copies need no results, buffered actions or backfills.
         let phase = self.migration().phase();
         if phase.is_cutting_over() {
             source.complete_schedule(id, &mut schedule).await?;
         }
         schedule.processed = before_delayed.or(schedule.processed);
         let may_act = phase != Phase::Sealed && has_manual_actions(&schedule);
-        match self.ctx.router.import_schedule(entity, mark, schedule).await {
+        match self.ctx.router.import_schedule(entity, marker_counter, schedule).await {
             Ok(()) if may_act => Ok(Copied::unsettled("its triggers and backfills run even while it is paused")),
             Ok(()) => Ok(Copied::default()),
             Err(rejection) => Copied::rejected(entity, rejection),
@@ -200,7 +203,8 @@ impl Session<'_> {
         known: &DescribeScheduleResponse,
         patch: SchedulePatch,
     ) -> Result<()> {
-        // Temporal ignores a repetition, such as that of a deposed leader, which would backfill twice.
+        // The request id makes Temporal ignore a repetition, such as that of a deposed leader, which would backfill
+        // twice.
         let request_id = request_id(&(schedule_id, state_of(known).notes, &patch.pause, &patch.unpause));
         let request = PatchScheduleRequest {
             namespace: self.name.clone(),
@@ -213,8 +217,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Replaces a schedule's state, and its jitter if one is given, in nanoseconds. This has no effect if it has
-    /// changed since it was `known`.
+    /// Replaces a schedule's state, and its jitter if one is given, in nanoseconds. This has no effect if the schedule
+    /// has changed since `known` was read.
     async fn update(
         &self,
         source: &Source,
@@ -242,8 +246,9 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Marks the runs that a schedule has started lately, unless they have been copied. Listings may lack them.
-    async fn mark_started(&self, description: &DescribeScheduleResponse) -> Result<()> {
+    /// Marks the runs that a schedule has started recently as dirty, unless they have been copied. Listings may lack
+    /// them.
+    async fn mark_started_runs_dirty(&self, description: &DescribeScheduleResponse) -> Result<()> {
         let info = description.info.clone().unwrap_or_default();
         let mut missing = Vec::new();
         for action in info.recent_actions {
@@ -254,7 +259,7 @@ impl Session<'_> {
                 missing.push(Relative { workflow_id: run.workflow_id, run_id: run.run_id });
             }
         }
-        self.mark_all(missing).await
+        self.mark_runs_dirty(missing).await
     }
 }
 
@@ -289,8 +294,8 @@ fn undo_pause(description: &mut DescribeScheduleResponse) -> Option<UnixNanos> {
     Some(if has_dropped && last > 0 { last } else { processed })
 }
 
-/// Returns where the missed times of a paused schedule begin, which had run up to `processed`. That is after the last
-/// time that it has taken, and before the next one would be without jitter.
+/// Returns the start of the range of times that a paused schedule has missed, if it had run up to `processed`. The
+/// range starts after its last action, and before the next scheduled time without jitter.
 async fn first_missed(
     source: &Source,
     schedule_id: &str,
@@ -298,7 +303,7 @@ async fn first_missed(
     processed: UnixNanos,
 ) -> Result<UnixNanos> {
     let info = description.info.clone().unwrap_or_default();
-    // A trigger is not at one of the times, and a backfill can run those of the future.
+    // A triggered action has no scheduled time, and a backfill can run times in the future.
     let taken = info.recent_actions.iter().filter_map(|action| {
         let (due, started) = (nanos(action.schedule_time.as_ref()?), nanos(action.actual_time.as_ref()?));
         (due <= started).then_some(due)
@@ -318,7 +323,7 @@ async fn first_missed(
     Ok(first + NANOS_PER_MS)
 }
 
-/// Returns the end of the times from `first` on that a schedule has missed before it was `resumed`.
+/// Returns the end of the range of times that a schedule has missed, from `first` until it was `resumed`.
 fn last_missed(description: &DescribeScheduleResponse, first: UnixNanos, resumed: UnixNanos) -> UnixNanos {
     let info = description.info.clone().unwrap_or_default();
     let recent = info.recent_actions.iter().filter_map(|action| action.schedule_time.as_ref().map(nanos));
@@ -328,7 +333,7 @@ fn last_missed(description: &DescribeScheduleResponse, first: UnixNanos, resumed
     next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS)
 }
 
-/// Without jitter, the times of a spec are whole seconds, unlike those of triggers.
+/// Returns whether a time can come from a spec. Without jitter those are whole seconds, unlike the times of triggers.
 fn is_of_spec(time: UnixNanos) -> bool {
     time % (1_000 * NANOS_PER_MS) == 0
 }

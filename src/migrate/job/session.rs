@@ -21,7 +21,7 @@ use super::report::{Operation, Progress};
 use super::{Assignment, Context, Error, Result, call_deadline};
 use crate::source::{Api, Metadata, Source};
 use crate::temporal::Client;
-use crate::throttled::{Throttled, User};
+use crate::throttled::{Caller, Throttled};
 
 /// How far Temporal's listings and its clock may be behind: ten minutes.
 pub(super) const LAG_NANOS_MAX: i64 = 600_000_000_000;
@@ -36,7 +36,7 @@ pub(super) struct Session<'a> {
     pub progress: Mutex<Progress>,
     /// Wakes [`Self::keep_reporting`] early.
     pub report_due: Notify,
-    /// The marked entities that are left alone for a while, by encoded id.
+    /// The dirty entities that background passes skip for a while, by encoded id.
     pub deferrals: Mutex<BTreeMap<String, Deferral>>,
     /// When the last complete listing of closed runs began.
     pub closed_listed: Mutex<Option<UnixNanos>>,
@@ -173,7 +173,8 @@ impl<'a> Session<'a> {
 
     /// Copies worker deployments or the configurations of task queues.
     pub async fn copy_metadata(&self, part: Metadata<'_>) -> Result<()> {
-        // They have no version, so an older reading must not be written after a newer one.
+        // Deployments and task queue configurations have no version, so the lock keeps an older read from overwriting a
+        // newer one.
         let _lock = self.metadata_lock.lock().await;
         let (source, view) = (self.source().await?, self.ctx.meta.view());
         for change in source.metadata_changes(&view, part).await? {
@@ -189,8 +190,8 @@ impl<'a> Session<'a> {
 
     fn connect(&self) -> Result<Client> {
         let connection = self.ctx.dialer.dial(&self.assignment.endpoint)?;
-        let user = User::Job(self.ctx.meta.clone(), self.id.clone());
-        Ok(Client::new(Arc::new(Throttled::new(connection, self.assignment.options.rate, user)), &self.name))
+        let caller = Caller::Job(self.ctx.meta.clone(), self.id.clone());
+        Ok(Client::new(Arc::new(Throttled::new(connection, self.assignment.options.rate, caller)), &self.name))
     }
 }
 

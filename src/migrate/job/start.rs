@@ -17,7 +17,7 @@ use crate::temporal::Client;
 
 /// The default of `Options.rate`: a fifth of what one of Temporal's frontends allows by default.
 const RATE_DEFAULT: u32 = 500;
-/// How long a namespace that is being replaced can be undeleted if this node fails meanwhile: a day.
+/// How long a replaced namespace can be undeleted if this node fails during the replacement: a day.
 const UNDELETE_NANOS: i64 = 86_400_000_000_000;
 
 impl Context {

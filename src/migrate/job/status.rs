@@ -66,7 +66,7 @@ pub fn warnings(view: &MetaView, now: UnixNanos) -> Vec<String> {
     let warnings = namespaces.filter_map(|entry| {
         let migration = entry.record.migration.as_deref()?;
         let late_write = || late_write(migration, now).map(|it| format!("{} {}", it.subject, it.message));
-        let problem = obstacle(migration).or_else(late_write)?;
+        let problem = blocker(migration).or_else(late_write)?;
         Some(format!("migration of namespace {}: {problem}", entry.record.name))
     });
     warnings.collect()
@@ -85,7 +85,7 @@ pub fn sample(gauges: &mut SampledGauges, view: &MetaView, now: UnixNanos) {
             set("migration_runs_total", progress.runs_total as f64);
             set("migration_runs_copied", progress.runs_copied as f64);
             set("migration_backlog", progress.backlog as f64);
-            set("migration_blocked", f64::from(u8::from(obstacle(migration).is_some())));
+            set("migration_blocked", f64::from(u8::from(blocker(migration).is_some())));
             set("migration_paused", f64::from(u8::from(phase.pauses_polls())));
         }
     }
@@ -96,8 +96,8 @@ fn is_unfinished(migration: &Migration) -> bool {
     phase.is_importing() || phase.is_exporting() || phase.is_suspended() || migration.has_paused_schedules
 }
 
-/// Returns what keeps a migration from making progress.
-fn obstacle(migration: &Migration) -> Option<String> {
+/// Returns the error or the refusal that blocks a migration.
+fn blocker(migration: &Migration) -> Option<String> {
     if !is_unfinished(migration) {
         return None;
     }
@@ -131,11 +131,11 @@ mod tests {
     #[test]
     fn an_error_or_a_refusal_blocks_only_an_unfinished_migration() {
         let refused = migration(Phase::Copying, Kind::Refused);
-        assert_eq!(obstacle(&refused).unwrap(), "workflow a: reason");
+        assert_eq!(blocker(&refused).unwrap(), "workflow a: reason");
         let progress = Some(Progress { error: "denied".into(), ..Progress::default() });
-        assert_eq!(obstacle(&Migration { progress, ..refused }).unwrap(), "denied");
-        assert_eq!(obstacle(&migration(Phase::Copying, Kind::DirectWriter)), None);
-        assert_eq!(obstacle(&migration(Phase::Completed, Kind::Refused)), None);
+        assert_eq!(blocker(&Migration { progress, ..refused }).unwrap(), "denied");
+        assert_eq!(blocker(&migration(Phase::Copying, Kind::DirectWriter)), None);
+        assert_eq!(blocker(&migration(Phase::Completed, Kind::Refused)), None);
     }
 
     #[test]

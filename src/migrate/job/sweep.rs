@@ -1,8 +1,9 @@
-//! Sweeps: the first copy of everything, and later comparisons that find what no gateway has marked.
+//! Sweeps: the first copy of everything, and later comparisons that find the changes that did not pass through the
+//! migration proxy.
 //!
 //! # Contract
-//! After a sweep, every run that Temporal listed is either copied as of the sweep's start or later, or marked.
-//! A sweep repeats a step that fails, and marks an entity that it cannot copy.
+//! After a sweep, every run that Temporal listed is either copied as of the sweep's start or later, or has a dirty
+//! marker. A sweep retries a step that fails, and marks an entity dirty if it cannot copy it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -62,7 +63,7 @@ pub(super) enum Expect {
 }
 
 impl Session<'_> {
-    /// Sweeps now and then, and serves the requests for a verification, until a cutover is requested.
+    /// Sweeps periodically, and serves the requests for a verification, until a cutover is requested.
     pub async fn sweep_until_cutover(&self) -> Compared {
         loop {
             let (migration, began, timer) = (self.migration(), self.ctx.clock.wall(), Instant::now());
@@ -107,7 +108,7 @@ impl Session<'_> {
             }
             let entities = runs.into_iter().map(|run| self.entity(EntityKind::Workflow, &run.workflow_id));
             let entities: Vec<EntityId> = entities.collect();
-            let copy = |entity| self.copy_or_mark(entity, Vec::new(), None);
+            let copy = |entity| self.copy_or_mark_dirty(entity, Vec::new(), None);
             stream::iter(entities).for_each_concurrent(self.concurrency(), copy).await;
             after = next;
         }
@@ -117,7 +118,7 @@ impl Session<'_> {
         self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince), BTreeSet::new(), expect).await;
         *self.closed_listed.lock() = Some(began);
         // A cutover copies all of them again.
-        self.mark_schedules(Schedules::Unpaired).await;
+        self.mark_schedules_dirty(Schedules::Unpaired).await;
         self.retry_forever(|| self.check_namespace()).await;
         if is_first {
             self.retry_forever(|| self.pass(Urgency::Background)).await;
@@ -151,24 +152,26 @@ impl Session<'_> {
                 self.retry_forever(|| self.inspect(&entity, &run.run_id)).await
             };
             if !known.exists || known.is_unsettled || (known.is_open && run.close_time.is_some()) {
-                self.copy_or_mark(entity.clone(), vec![run.run_id], Some(known)).await;
+                self.copy_or_mark_dirty(entity.clone(), vec![run.run_id], Some(known)).await;
             }
         }
     }
 
-    /// Marks the [schedules](Self::schedules). They have no version, so only a mark keeps an older copy from replacing
-    /// a newer one.
-    pub async fn mark_schedules(&self, which: Schedules) {
+    /// Marks [schedules](Self::schedules) dirty instead of copying them. They have no version, so only the marker's
+    /// counter keeps an older copy from replacing a newer one.
+    pub async fn mark_schedules_dirty(&self, which: Schedules) {
         let schedules = self.retry_forever(|| self.schedules(which)).await;
-        let mark = |entity: EntityId| async move { self.retry_forever(|| self.mark(&entity, Vec::new())).await };
-        stream::iter(schedules).for_each_concurrent(URGENT_CONCURRENCY, mark).await;
+        let mark_dirty =
+            |entity: EntityId| async move { self.retry_forever(|| self.mark_dirty(&entity, Vec::new())).await };
+        stream::iter(schedules).for_each_concurrent(URGENT_CONCURRENCY, mark_dirty).await;
     }
 
-    /// Copies a workflow and its `named` runs now, or else leaves them to the copier, which reports what is wrong.
-    async fn copy_or_mark(&self, entity: EntityId, named: Vec<String>, seen: Option<ImportProgress>) {
+    /// Copies a workflow and its `named` runs now, or else marks it dirty, so that the copier retries and reports the
+    /// error.
+    async fn copy_or_mark_dirty(&self, entity: EntityId, named: Vec<String>, seen: Option<ImportProgress>) {
         let outcome = self.copy(&entity, named.clone(), 0, seen).await;
         if !outcome.is_ok_and(|copied| copied.unsettled.is_none()) {
-            self.retry_forever(|| self.mark(&entity, named.clone())).await;
+            self.retry_forever(|| self.mark_dirty(&entity, named.clone())).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Compares the history of every copied run with its original, and has the copy made again where they differ.
+//! Compares the history of every copied run with its original, and marks it dirty if they differ.
 
 use bristlecone_proto::entity::{EntityId, ImportProgress};
 use bristlecone_proto::migration::{Verification, finding};
@@ -28,8 +28,8 @@ enum Verdict {
 }
 
 impl Session<'_> {
-    /// Makes the verification with this number, and records its result. It must follow a sweep, after which each of
-    /// Temporal's runs is copied or marked.
+    /// Runs the verification with this number, and records its result. It must follow a sweep, after which each of
+    /// Temporal's runs is copied or has a dirty marker.
     pub async fn verify(&self, attempt: u64, number: u64) {
         self.retry_forever(|| self.pass(Urgency::Urgent)).await;
         let refused = self.progress.lock().refused.len() as u64;
@@ -67,7 +67,7 @@ impl Session<'_> {
         self.retry_forever(attempt).await
     }
 
-    /// Compares one run, and marks it unless it is equal.
+    /// Compares one run, and marks it dirty unless it is equal.
     async fn compare(&self, entity: &EntityId, run_id: &str) -> Result<Verdict> {
         // The copy is read first, so the original is never older.
         let copy = self.inspect(entity, run_id).await?;
@@ -79,12 +79,12 @@ impl Session<'_> {
             },
             None => None,
         };
-        self.mark(entity, vec![run_id.to_owned()]).await?;
+        self.mark_dirty(entity, vec![run_id.to_owned()]).await?;
         let Some(event_id) = difference else { return Ok(Verdict::Behind) };
-        let mark = self.inspect(entity, run_id).await?.mark.map_or(0, |mark| mark.counter);
-        self.ctx.router.remove_copy(entity, run_id, mark).await?;
-        // The copier may have cleared the first mark before the removal.
-        self.mark(entity, vec![run_id.to_owned()]).await?;
+        let counter = self.inspect(entity, run_id).await?.mark.map_or(0, |marker| marker.counter);
+        self.ctx.router.remove_copy(entity, run_id, counter).await?;
+        // The copier may have cleared the first marker before the removal.
+        self.mark_dirty(entity, vec![run_id.to_owned()]).await?;
         let message = format!("event {event_id} of run {run_id} differed from Temporal's, so the run is copied again");
         Ok(Verdict::Different { subject: subject(entity), message })
     }
@@ -128,7 +128,7 @@ impl Session<'_> {
     }
 }
 
-/// Removes what an import may fill in.
+/// Clears the field that an import may fill in.
 fn comparable(mut event: HistoryEvent) -> HistoryEvent {
     if let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = &mut event.attributes {
         started.workflow_id.clear();

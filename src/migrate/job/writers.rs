@@ -26,17 +26,17 @@ use super::sweep::{PAUSE_FACTOR, PAUSE_MIN};
 use super::{Error, RETRY, Result, Writer};
 use crate::source::{self, Listed, Listing};
 
-/// The most writes that wait to be checked. A direct writer among more will be seen again.
+/// The most writes that wait to be checked. Further ones are dropped, and their writer is found by a later write.
 const UNCONFIRMED_WRITES_MAX: usize = 10_000;
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node may be silent before the suspects are judged without it.
+/// How long a node may be silent before the writes are checked without it.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// A node may have forwarded a call this long after it was last heard, and a source's clock may be this far ahead.
 const SLACK_NANOS: i64 = 1_000 * NANOS_PER_MS;
 /// The batches at the end of a history in which a write after the cutover is looked for.
 const TAIL_BATCHES: i32 = 8;
 
-/// An event that a client caused.
+/// An event that a client caused. It is a direct write unless a node confirms that it forwarded the call.
 #[derive(Debug)]
 pub(super) struct UnconfirmedWrite {
     identity: String,
@@ -76,8 +76,8 @@ impl Session<'_> {
         }
     }
 
-    /// Reports the suspects for which no node has forwarded a call. Fails, and keeps them all, if a node that may
-    /// still be running has not responded.
+    /// Reports the unconfirmed writes for which no node has forwarded a call. Fails, and keeps them all, if a node that
+    /// may still be running has not responded.
     pub async fn confirm_writers(&self) -> Result<()> {
         let writers: Vec<[u64; 2]> = self.progress.lock().unconfirmed_writes.keys().copied().collect();
         if writers.is_empty() {
@@ -145,7 +145,7 @@ impl Session<'_> {
         None
     }
 
-    /// Looks for writes that this cluster lacks until the time to watch has passed, and then ends the migration.
+    /// Looks for writes that this cluster lacks for the duration of `--watch`, and then completes the migration.
     pub async fn watch(&self, migration: &Migration) -> Result<()> {
         let committed = migration.changed.as_ref().map_or(0, nanos);
         let watch = duration_nanos(migration.cutover.as_ref().and_then(|cutover| cutover.watch.as_ref()));

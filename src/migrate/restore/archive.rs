@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use bristlecone_archive::{Archive, Error, Run};
 use bristlecone_proto::entity::RunState;
 
-use super::{Restorer, Stop, Upload};
+use super::{NotRestored, Restorer, Upload};
 
 impl Restorer<'_> {
     /// Restores archived runs. The one that closed last becomes the current run of a workflow id that has none.
@@ -14,10 +14,10 @@ impl Restorer<'_> {
     /// The object store or the cluster failed.
     pub async fn restore_archived(&self, archive: &Archive, mut runs: Vec<Run>) -> anyhow::Result<()> {
         runs.sort_by_key(|run| Reverse(run.close_time));
-        let read = async |upload: &mut Upload<'_>, run: Run| -> Result<RunState, Stop> {
+        let read = async |upload: &mut Upload<'_>, run: Run| -> Result<RunState, NotRestored> {
             // A run that closed again after a restore of its cluster has two histories.
             let latest = archive.find_run(&run.workflow_id, &run.run_id).await?.unwrap_or(run);
-            let missing = || Stop::Failed("its history is not in the archive".into());
+            let missing = || NotRestored::Failed("its history is not in the archive".into());
             let history = archive.open_history(&latest).await?.ok_or_else(missing)?;
             for index in 0..history.blocks() {
                 for batch in history.block(index).await? {
@@ -30,7 +30,7 @@ impl Restorer<'_> {
     }
 }
 
-impl From<Error> for Stop {
+impl From<Error> for NotRestored {
     fn from(error: Error) -> Self {
         match error {
             Error::Store(_) | Error::Key { .. } => Self::Fatal(error.into()),

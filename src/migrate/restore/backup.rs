@@ -17,7 +17,7 @@ use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPEN, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Limit, StateStore};
 
-use super::{CONCURRENT_WORKFLOWS, Restorer, Stop, Upload};
+use super::{CONCURRENT_WORKFLOWS, NotRestored, Restorer, Upload};
 
 const INDEX_PAGE: Limit = Limit { rows: 1_000, bytes: 1 << 20 };
 const HISTORY_PAGE: Limit = Limit { rows: 256, bytes: 512 << 10 };
@@ -37,7 +37,7 @@ pub enum Selection {
 }
 
 /// A run or a schedule in the backup.
-struct Found {
+struct Entry {
     entity: EntityId,
     run_id: String,
 }
@@ -46,8 +46,8 @@ struct Found {
 #[derive(Default)]
 struct Open {
     /// With the time of their first events.
-    runs: Vec<(UnixNanos, Found)>,
-    schedules: Vec<Found>,
+    runs: Vec<(UnixNanos, Entry)>,
+    schedules: Vec<Entry>,
 }
 
 impl Selection {
@@ -94,10 +94,10 @@ impl Restorer<'_> {
                         continue;
                     }
                     is_empty = false;
-                    closed.extend(self.sort(rows, slot, run_id, close, &mut open)?);
+                    closed.extend(self.classify(rows, slot, run_id, close, &mut open)?);
                 }
                 if closed.len() >= INDEX_PAGE.rows {
-                    self.restore_found(rows, std::mem::take(&mut closed)).await?;
+                    self.restore_entries(rows, std::mem::take(&mut closed)).await?;
                 }
                 let Some((last, _)) = page.rows.last().filter(|_| page.more) else { break };
                 range.start = [last.as_ref(), &[0]].concat().into();
@@ -106,36 +106,39 @@ impl Restorer<'_> {
                 && let Some(encoded_id) = encoded_ids.get(index).filter(|_| is_empty)
             {
                 let reason = "the restore point does not have it; check the ids, or choose an earlier time with --at";
-                self.observe(&subject(encoded_id), Err(Stop::Failed(reason.into())))?;
+                self.observe(&subject(encoded_id), Err(NotRestored::Failed(reason.into())))?;
             }
         }
-        self.restore_found(rows, closed).await?;
+        self.restore_entries(rows, closed).await?;
         open.runs.sort_by_key(|(time, _)| Reverse(*time));
-        let mut runs = open.runs.into_iter().map(|(_, found)| found).peekable();
+        let mut runs = open.runs.into_iter().map(|(_, entry)| entry).peekable();
         // Nothing runs in a held namespace, so the order does not matter there.
         let at_once = if self.is_held { 64 * CONCURRENT_WORKFLOWS } else { 1 };
         while runs.peek().is_some() {
-            self.restore_found(rows, runs.by_ref().take(at_once).collect()).await?;
+            self.restore_entries(rows, runs.by_ref().take(at_once).collect()).await?;
         }
-        for Found { entity, .. } in open.schedules {
+        for Entry { entity, .. } in open.schedules {
             self.observe(&subject(&entity.encoded_id), self.restore_schedule(rows, &entity, now).await)?;
         }
         Ok(())
     }
 
     /// Returns a closed run, and adds anything else that can be restored to `open`.
-    fn sort(
+    fn classify(
         &self,
         rows: &dyn StateStore,
         slot: Slot,
         run_id: String,
         close_time: Reverse<UnixNanos>,
         open: &mut Open,
-    ) -> anyhow::Result<Option<Found>> {
+    ) -> anyhow::Result<Option<Entry>> {
         let namespace_id = self.rename.from_id.clone();
         let key = Key::Visibility { namespace: Id::new(&namespace_id), run: Id::new(&run_id) }.encode(slot);
         let Some(listed) = rows.get(&key)?.and_then(|row| Visibility::decode(row).ok()) else {
-            self.observe(&format!("run {run_id}"), Err(Stop::Failed("its visibility record is corrupt".into())))?;
+            self.observe(
+                &format!("run {run_id}"),
+                Err(NotRestored::Failed("its visibility record is corrupt".into())),
+            )?;
             return Ok(None);
         };
         let entity = EntityId { namespace_id, encoded_id: listed.workflow_id, namespace: String::new() };
@@ -143,27 +146,27 @@ impl Restorer<'_> {
         match entity.kind() {
             EntityKind::Workflow if is_open && listed.workflow_type.starts_with(BATCH_JOB_TYPE) => {
                 let reason = "it is a batch job, which would continue, and may have caused the loss";
-                self.observe(&subject(&entity.encoded_id), Err(Stop::Failed(reason.into())))?;
+                self.observe(&subject(&entity.encoded_id), Err(NotRestored::Failed(reason.into())))?;
             }
             EntityKind::Workflow if is_open => {
                 // A reset gives a parent a later start time than its children.
                 let run = loader::run(rows, slot, &entity, &run_id).ok().flatten();
-                open.runs.push((run.map_or(0, |(run, _)| run.first_event_time), Found { entity, run_id }));
+                open.runs.push((run.map_or(0, |(run, _)| run.first_event_time), Entry { entity, run_id }));
             }
-            EntityKind::Workflow => return Ok(Some(Found { entity, run_id })),
-            EntityKind::Schedule => open.schedules.push(Found { entity, run_id }),
+            EntityKind::Workflow => return Ok(Some(Entry { entity, run_id })),
+            EntityKind::Schedule => open.schedules.push(Entry { entity, run_id }),
             EntityKind::Activity | EntityKind::NexusOperation => {
                 let reason = "only workflows and schedules can be restored into a running cluster";
-                self.observe(&subject(&entity.encoded_id), Err(Stop::Failed(reason.into())))?;
+                self.observe(&subject(&entity.encoded_id), Err(NotRestored::Failed(reason.into())))?;
             }
         }
         Ok(None)
     }
 
-    async fn restore_found(&self, rows: &dyn StateStore, runs: Vec<Found>) -> anyhow::Result<()> {
-        let read = async |upload: &mut Upload<'_>, Found { entity, run_id }: Found| -> Result<RunState, Stop> {
+    async fn restore_entries(&self, rows: &dyn StateStore, runs: Vec<Entry>) -> anyhow::Result<()> {
+        let read = async |upload: &mut Upload<'_>, Entry { entity, run_id }: Entry| -> Result<RunState, NotRestored> {
             let slot = keys::slot_of(&entity.namespace_id, &entity.encoded_id);
-            let missing = || Stop::Failed("the backup does not have its history".into());
+            let missing = || NotRestored::Failed("the backup does not have its history".into());
             let (run, _) = loader::run(rows, slot, &entity, &run_id)?.ok_or_else(missing)?;
             let mut range = keys::history_rows(slot, &run_id);
             loop {
@@ -177,18 +180,23 @@ impl Restorer<'_> {
                 range = keys::history_from(slot, &run_id, upload.next_event_id);
             }
         };
-        let runs = runs.into_iter().map(|found| (found.entity.encoded_id.clone(), found.run_id.clone(), found));
+        let runs = runs.into_iter().map(|entry| (entry.entity.encoded_id.clone(), entry.run_id.clone(), entry));
         self.restore_runs(runs, read).await
     }
 
-    async fn restore_schedule(&self, rows: &dyn StateStore, entity: &EntityId, now: UnixNanos) -> Result<(), Stop> {
+    async fn restore_schedule(
+        &self,
+        rows: &dyn StateStore,
+        entity: &EntityId,
+        now: UnixNanos,
+    ) -> Result<(), NotRestored> {
         let slot = keys::slot_of(&entity.namespace_id, &entity.encoded_id);
-        let missing = || Stop::Failed("the backup does not have its definition".into());
+        let missing = || NotRestored::Failed("the backup does not have its definition".into());
         let stored = loader::entity(rows, slot, entity)?.schedule.ok_or_else(missing)?;
         let definition = record::Schedule::clone(&stored.definition);
         let head = record::ScheduleHead::clone(&stored.head);
         if head.time_skipping.is_some() {
-            return Err(Stop::Failed("a schedule that skips time cannot be restored".into()));
+            return Err(NotRestored::Failed("a schedule that skips time cannot be restored".into()));
         }
         let running = head.running.into_iter().map(|it| {
             let (workflow_id, run_id) = (it.workflow_id, it.first_run_id);
@@ -263,13 +271,13 @@ fn subject(encoded_id: &str) -> String {
     }
 }
 
-impl From<Error> for Stop {
+impl From<Error> for NotRestored {
     fn from(error: Error) -> Self {
         Self::Fatal(error.into())
     }
 }
 
-impl From<LoadError> for Stop {
+impl From<LoadError> for NotRestored {
     fn from(error: LoadError) -> Self {
         match error {
             LoadError::Store(error) => error.into(),

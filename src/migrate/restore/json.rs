@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use prost_reflect::{DynamicMessage, Kind};
 use serde_json::Value;
 
-use super::{Restorer, Stop, Upload};
+use super::{NotRestored, Restorer, Upload};
 use crate::source::decode_whole;
 
 /// A history, and the ids that it implies.
@@ -88,7 +88,7 @@ impl Restorer<'_> {
         {
             started.workflow_id.clone_from(&workflow_id);
         }
-        let read = async |upload: &mut Upload<'_>, events: Vec<HistoryEvent>| -> Result<RunState, Stop> {
+        let read = async |upload: &mut Upload<'_>, events: Vec<HistoryEvent>| -> Result<RunState, NotRestored> {
             for batch in into_batches(events) {
                 upload.push(batch).await?;
             }

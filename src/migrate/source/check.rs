@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bristlecone_query::NAMESPACE_DIVISION;
 use bytes::Bytes;
 
-use super::{Result, Source, TASK_QUEUES_MAX, blocker, is_closed, unless_unimplemented, warning};
+use super::{Result, Source, TASK_QUEUES_MAX, blocker, is_denied, unless_unimplemented, warning};
 
 /// The runs that listings hide, apart from those behind schedules and deployments.
 const HIDDEN_RUNS: &str = "TemporalNamespaceDivision IS NOT NULL AND TemporalNamespaceDivision NOT IN \
@@ -48,7 +48,7 @@ impl Source {
         findings.extend(self.check_standalone("CountActivityExecutions", "standalone activities").await?);
         findings.extend(self.check_standalone("CountNexusOperationExecutions", "standalone Nexus operations").await?);
         findings.extend(self.check_runs(format!("CloseTime IS NULL AND {HIDDEN_RUNS}"), hidden_run).await?);
-        // Millions of closed standalone activities may match too, so one page must do.
+        // Millions of closed standalone activities may match too, so only one page is read.
         let closed = self.list(format!("CloseTime IS NOT NULL AND {HIDDEN_RUNS}"), Bytes::new()).await?;
         findings.extend(closed.items.into_iter().filter_map(hidden_run).take(NAMED_RUNS_MAX));
         let reserved = [EntityKind::Activity, EntityKind::Schedule, EntityKind::NexusOperation];
@@ -58,7 +58,7 @@ impl Source {
         Ok(findings)
     }
 
-    /// Both methods have the same messages.
+    /// Counts standalone activities or Nexus operations. The two methods have wire-compatible messages.
     async fn check_standalone(&self, method: &str, subject: &str) -> Result<Option<SourceFinding>> {
         for (query, is_open) in [("ExecutionStatus = 'Running'", true), ("", false)] {
             let request = CountActivityExecutionsRequest { namespace: self.name(), query: query.to_owned() };
@@ -97,7 +97,7 @@ impl Source {
         let (mut findings, mut request) = (Vec::new(), ListNexusEndpointsRequest::default());
         loop {
             let page: ListNexusEndpointsResponse = match self.client.operator("ListNexusEndpoints", &request).await {
-                Err(status) if is_closed(&status) => {
+                Err(status) if is_denied(&status) => {
                     let problem = "they cannot be listed, and one that targets this namespace stops working";
                     return Ok(vec![warning("nexus-endpoints-unknown", "Nexus endpoints", problem, REMEDY)]);
                 }
@@ -124,7 +124,7 @@ fn hidden_run(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
     let division: String = serde_json::from_slice(&division.data).ok()?;
     let id = info.execution?.workflow_id;
     match division.as_str() {
-        // These are not workflows, but the newer schedules and the standalone kinds.
+        // These are not workflows, but CHASM schedules, standalone activities and standalone Nexus operations.
         number if number.parse::<u32>().is_ok() => None,
         _ if info.close_time.is_some() => Some(warning(
             "closed-hidden-workflow",

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, DescribeWorkflowExecutionResponse,
 };
 
-use super::run::{Ties, schedule_id};
+use super::run::{Relations, schedule_id};
 use super::{Relative, Result, Run, Source, if_set, unless_missing};
 
 impl Source {
@@ -49,13 +49,13 @@ fn convert(namespace_id: &str, mut described: DescribeWorkflowExecutionResponse)
         ..RunState::default()
     };
     let execution = info.execution.unwrap_or_default();
-    let ties = Ties {
+    let relations = Relations {
         namespace_id: namespace_id.to_owned(),
         first_run_id: info.first_run_id,
         start_time: info.start_time.unwrap_or_default(),
         is_reset: if_set(extended.last_reset_time).is_some(),
         is_cancel_requested: extended.cancel_requested,
-        ..Ties::default()
+        ..Relations::default()
     };
     let mut run = Run {
         workflow_id: execution.workflow_id,
@@ -69,20 +69,21 @@ fn convert(namespace_id: &str, mut described: DescribeWorkflowExecutionResponse)
         close_time: if_set(info.close_time),
         schedule_id: schedule_id(&info.search_attributes.unwrap_or_default().indexed_fields),
         state,
-        ties,
+        relations,
     };
     let parent = info.parent_execution.unwrap_or_default();
-    run.note_parent(&info.parent_namespace_id, Relative { workflow_id: parent.workflow_id, run_id: parent.run_id });
+    run.record_parent(&info.parent_namespace_id, Relative { workflow_id: parent.workflow_id, run_id: parent.run_id });
     for child in std::mem::take(&mut described.pending_children) {
         let relative = Relative { workflow_id: child.workflow_id, run_id: child.run_id };
-        run.note_child("", relative, child.parent_close_policy);
+        run.record_child("", relative, child.parent_close_policy);
     }
-    run.note_build_id(info.assigned_build_id, info.most_recent_worker_version_stamp);
-    run.note_calls(&described);
+    run.record_build_id(info.assigned_build_id, info.most_recent_worker_version_stamp);
+    run.record_calls(&described);
     run
 }
 
-/// A retry has no events. A started one is imported as scheduled, since the run is read again until it has ended.
+/// Converts a retried workflow task, which has no events. A started one is imported as scheduled, because the run is
+/// copied again until the task has ended.
 fn retried_task(next_event_id: i64, task: &PendingWorkflowTaskInfo) -> record::WorkflowTask {
     record::WorkflowTask {
         scheduled_event_id: next_event_id,
@@ -95,7 +96,8 @@ fn retried_task(next_event_id: i64, task: &PendingWorkflowTaskInfo) -> record::W
 
 /// The description has no event id, so the importer finds the activity by its own id.
 fn activity(info: PendingActivityInfo) -> record::Activity {
-    // Temporal clears the time when an attempt ends. The state does not tell, if a cancellation is requested.
+    // Temporal clears the time when an attempt ends. The `state` field does not show whether an attempt is running once
+    // a cancellation is requested.
     let started_time = if_set(info.last_started_time);
     let (options, pause) = (info.activity_options.unwrap_or_default(), info.pause_info.unwrap_or_default());
     let (paused_by, pause_reason, paused_by_rule) = match pause.paused_by {

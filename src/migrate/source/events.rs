@@ -1,4 +1,4 @@
-//! Decodes Temporal's events without losing anything, and says whom they involve.
+//! Decodes Temporal's events without losing anything, and finds the runs and clients that they name.
 
 use bristlecone_base::memory::shape::{self, Screen, Seen};
 use bristlecone_proto::Name;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Error, Result, Run, refused};
 use crate::temporal::errors::is_undecodable;
 
-/// The beginnings of the identities with which Temporal itself acts on workflows.
+/// The prefixes of the identities with which Temporal itself acts on workflows.
 const SERVER_IDENTITIES: [&str; 5] =
     ["history-service", "history-resetter", "worker-service", "temporal-scheduler-", "temporal-sys-"];
 /// A field that old releases wrote, and that Temporal has since removed without a replacement.
@@ -146,8 +146,8 @@ pub(super) fn bad_history(run: &Run, reason: &str) -> Error {
     refused("bad-history", run.subject(), format_args!("it cannot be read: {reason}"), remedy)
 }
 
-/// Names the run if a call has failed because we or Temporal cannot decode it, which no retry will change.
-pub(super) fn name_damaged(run: &Run, error: Error) -> Error {
+/// Turns a decoding error, ours or Temporal's, into a refusal of the run. No retry would fix it.
+pub(super) fn refuse_if_undecodable(run: &Run, error: Error) -> Error {
     match error {
         Error::Call(status) if is_undecodable(&status) => bad_history(run, status.message()),
         error => error,

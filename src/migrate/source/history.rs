@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! The batches have consecutive event ids, and end exactly where the state that was read before them ends. Only the
-//! admin service shows the original batches. Elsewhere they are cut by rule.
+//! admin service shows the original batches. For the public API, they are rebuilt with `into_batches`.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bytes::Bytes;
 use tonic::Status;
 
-use super::run::Ties;
+use super::run::Relations;
 use super::{Error, Result, Run, Settings, Source, events, namespace, wire};
 use crate::temporal::WORKFLOW_SERVICE;
 
@@ -30,7 +30,7 @@ const LARGE_HISTORY_PAGE_MAX: i64 = 32;
 /// Temporal cannot start in the middle of a history. Above this size, a short tail is read backwards instead.
 const REREAD_BYTES_MAX: i64 = 64 << 10;
 const TAIL_EVENTS_MAX: i64 = 200;
-/// Room for the events that follow while the tail is being asked for.
+/// Extra events to request, in case the history grows before the tail is read.
 const TAIL_SLACK: i64 = 16;
 
 /// Reads the history of one run.
@@ -54,9 +54,9 @@ impl Source {
             // A batch has about three events.
             bytes => (run.next_event_id.saturating_mul(LARGE_BYTES) / bytes / 3).clamp(1, LARGE_HISTORY_PAGE_MAX),
         };
-        let children = if run.is_open() && !self.has_admin { run.ties.children.clone() } else { Vec::new() };
+        let children = if run.is_open() && !self.has_admin { run.relations.children.clone() } else { Vec::new() };
         let run = Run {
-            ties: Ties { namespace_id: run.ties.namespace_id.clone(), children, ..Ties::default() },
+            relations: Relations { namespace_id: run.relations.namespace_id.clone(), children, ..Relations::default() },
             workflow_id: run.workflow_id.clone(),
             run_id: run.run_id.clone(),
             next_event_id: run.next_event_id,
@@ -109,7 +109,7 @@ impl History {
             next_page_token: Bytes::new(),
         };
         let called = self.source.client.raw(WORKFLOW_SERVICE, "GetWorkflowExecutionHistoryReverse", &request).await;
-        // Reading forwards reports any error that lasts.
+        // Falls back to reading forwards, which reports the error if it persists.
         let Ok(encoded) = called else { return Ok(None) };
         let response: GetWorkflowExecutionHistoryReverseResponse = events::decode(&self.run, encoded)?;
         let mut tail = response.history.unwrap_or_default().events;
@@ -125,7 +125,7 @@ impl History {
             let page = if self.source.has_admin { self.read_raw(token).await } else { self.read_public(token).await };
             match page {
                 Err(Error::Call(status)) if is_too_large(&status) && self.page_size > 1 => self.page_size /= 2,
-                page => return page.map_err(|error| events::name_damaged(&self.run, error)),
+                page => return page.map_err(|error| events::refuse_if_undecodable(&self.run, error)),
             }
         }
     }
@@ -202,7 +202,7 @@ impl History {
     fn inspect(&self, event: &HistoryEvent) -> Result<()> {
         match &event.attributes {
             Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) => {
-                self.source.note_task_queue(scheduled.task_queue.as_ref().map_or("", |queue| queue.name.as_str()));
+                self.source.record_task_queue(scheduled.task_queue.as_ref().map_or("", |queue| queue.name.as_str()));
             }
             // The public description of a run does not say in which namespaces its children are.
             Some(Attributes::ChildWorkflowExecutionStartedEventAttributes(started)) => {
@@ -214,9 +214,10 @@ impl History {
         events::check_type(&self.run, event)
     }
 
-    /// Temporal deletes a run's state before its history, so that tells a deletion from damage.
+    /// Returns the error for a history that ends early. Temporal deletes a run's state before its history, so the
+    /// history is corrupt if the state still exists.
     async fn ended_early(&self) -> Error {
-        match self.source.look_up(&self.run.workflow_id, &self.run.run_id).await {
+        match self.source.read_unchecked(&self.run.workflow_id, &self.run.run_id).await {
             Ok(Some(_)) => events::bad_history(&self.run, &format!("event {} is missing", self.next_event_id)),
             Ok(None) => Status::not_found(format!("{} has been deleted", self.run.subject())).into(),
             Err(error) => error,

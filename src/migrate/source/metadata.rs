@@ -53,7 +53,7 @@ impl Source {
     /// A call failed.
     pub async fn metadata_changes(&self, view: &MetaView, part: Metadata<'_>) -> Result<Vec<meta_call::Kind>> {
         let (id, mut changes) = (self.namespace_id(), Vec::new());
-        // The listing lags, so one that it lacks may still exist.
+        // The listing lags, so a deployment that it lacks may still exist.
         let ours = view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter);
         let mut names: BTreeSet<String> = ours.map(|entry| entry.record.name.clone()).collect();
         let theirs = match part {
@@ -149,7 +149,7 @@ impl Source {
         let queues: BTreeSet<(String, i32)> =
             described.version_task_queues.into_iter().map(|queue| (queue.name, queue.r#type)).collect();
         for (name, _) in &queues {
-            self.note_task_queue(name);
+            self.record_task_queue(name);
         }
         let info = described.worker_deployment_version_info.unwrap_or_default();
         let info = WorkerDeploymentVersionInfo {
@@ -202,7 +202,7 @@ impl Source {
     }
 }
 
-/// A client may name anything, but nothing has a name that Temporal rejects.
+/// Treats a name that Temporal rejects as missing. A dirty marker can have any name that a client has sent.
 fn unless_invalid<T: Default>(outcome: Result<T>) -> Result<T> {
     match outcome {
         Err(super::Error::Call(status)) if status.code() == tonic::Code::InvalidArgument => Ok(T::default()),

@@ -16,7 +16,7 @@ use super::{Error, Relative, Result, Source, events, refused, relatives};
 const SYSTEM_CALLBACK: &str = "temporal://system";
 /// The callback through which a schedule learns that its workflow has closed.
 const SCHEDULER_CALLBACK: &str = "temporal://internal";
-/// After this many attempts, a cutover no longer waits for a callback's delivery, but names it.
+/// After this many attempts, a cutover no longer waits for a callback's delivery, but reports it as a blocker.
 const CALLBACK_ATTEMPTS_MAX: i32 = 3;
 const LET_IT_CLOSE: &str = "let the run close before the cutover";
 
@@ -45,12 +45,12 @@ pub struct Run {
     pub schedule_id: Option<String>,
     /// What the importer needs besides the history.
     pub state: RunState,
-    pub(super) ties: Ties,
+    pub(super) relations: Relations,
 }
 
 /// How a run is connected to others.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Ties {
+pub(super) struct Relations {
     pub namespace_id: String,
     pub first_run_id: String,
     pub start_time: Timestamp,
@@ -68,12 +68,12 @@ pub(super) struct Ties {
     /// It changed between the two calls that read it.
     pub is_torn: bool,
     /// Why it cannot move. Only a failing callback matters once it has closed.
-    pub obstacle: Option<Obstacle>,
+    pub blocker: Option<Blocker>,
 }
 
 /// Something in a run that only Temporal can continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Obstacle {
+pub(super) enum Blocker {
     BuildId(String),
     OtherNamespace { relation: &'static str, workflow_id: String },
     NexusOperation(String),
@@ -89,26 +89,26 @@ impl Source {
     /// # Errors
     /// A call failed, or the run cannot move.
     pub async fn read_run(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
-        let run = match self.look_up(workflow_id, "").await? {
+        let run = match self.read_unchecked(workflow_id, "").await? {
             Some(mut current) if run_id.is_empty() || current.run_id == run_id => {
                 current.state.is_current = true;
                 Some(current)
             }
             None if run_id.is_empty() => None,
-            current => self.look_up(workflow_id, run_id).await?.map(|mut run| {
-                let first_run_id = current.map(|current| current.ties.first_run_id);
-                run.ties.has_successor = first_run_id.is_some_and(|id| id == run.ties.first_run_id);
+            current => self.read_unchecked(workflow_id, run_id).await?.map(|mut run| {
+                let first_run_id = current.map(|current| current.relations.first_run_id);
+                run.relations.has_successor = first_run_id.is_some_and(|id| id == run.relations.first_run_id);
                 run
             }),
         };
         let Some(run) = run else { return Ok(None) };
-        let applies = |obstacle: &&Obstacle| run.is_open() || matches!(obstacle, Obstacle::FailingCallback(_));
-        if let Some(obstacle) = run.ties.obstacle.as_ref().filter(applies) {
-            return Err(obstacle.refusal(&run));
+        let applies = |blocker: &&Blocker| run.is_open() || matches!(blocker, Blocker::FailingCallback(_));
+        if let Some(blocker) = run.relations.blocker.as_ref().filter(applies) {
+            return Err(blocker.refusal(&run));
         }
-        self.note_task_queue(&run.task_queue);
+        self.record_task_queue(&run.task_queue);
         for activity in &run.state.activities {
-            self.note_task_queue(&activity.task_queue);
+            self.record_task_queue(&activity.task_queue);
             if let Some(failure) = &activity.last_failure {
                 events::decode::<Failure>(&run, failure.encode_to_vec().into())?;
             }
@@ -117,12 +117,12 @@ impl Source {
     }
 
     /// Reads a run, whether or not it can move.
-    pub(super) async fn look_up(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
+    pub(super) async fn read_unchecked(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
         let execution = WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() };
         let run = if self.has_admin { self.read_stored(execution).await } else { self.read_described(execution).await };
         run.map_err(|error| {
             let named = Run { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned(), ..Run::default() };
-            events::name_damaged(&named, error)
+            events::refuse_if_undecodable(&named, error)
         })
     }
 }
@@ -136,11 +136,12 @@ impl Run {
     /// Returns the workflows that this state may have affected, apart from those that its history names: those of its
     /// buffered events, and once it has closed, its parent and the children to which a close policy applies.
     pub fn relatives(&self) -> Vec<Relative> {
-        let buffered = self.state.buffered_events.iter().flat_map(|event| relatives(&self.ties.namespace_id, event));
+        let buffered =
+            self.state.buffered_events.iter().flat_map(|event| relatives(&self.relations.namespace_id, event));
         let mut found: Vec<Relative> = buffered.collect();
         if !self.is_open() {
-            let children = self.ties.children.iter().filter(|(_, policy)| *policy != ParentClosePolicy::Abandon);
-            found.extend(children.map(|(child, _)| child.clone()).chain(self.ties.parent.clone()));
+            let children = self.relations.children.iter().filter(|(_, policy)| *policy != ParentClosePolicy::Abandon);
+            found.extend(children.map(|(child, _)| child.clone()).chain(self.relations.parent.clone()));
         }
         found
     }
@@ -156,51 +157,53 @@ impl Run {
     }
 
     /// Records the parent, if there is one. `namespace_id` may be empty in old runs.
-    pub(super) fn note_parent(&mut self, namespace_id: &str, parent: Relative) {
+    pub(super) fn record_parent(&mut self, namespace_id: &str, parent: Relative) {
         if parent.workflow_id.is_empty() {
             return;
         }
-        if namespace_id.is_empty() || namespace_id == self.ties.namespace_id {
-            self.ties.parent = Some(parent);
+        if namespace_id.is_empty() || namespace_id == self.relations.namespace_id {
+            self.relations.parent = Some(parent);
         } else {
-            self.ties.obstacle = Some(Obstacle::OtherNamespace { relation: "parent", workflow_id: parent.workflow_id });
+            self.relations.blocker =
+                Some(Blocker::OtherNamespace { relation: "parent", workflow_id: parent.workflow_id });
         }
     }
 
     /// Records a pending child. `namespace_id` may be empty in old runs.
-    pub(super) fn note_child(&mut self, namespace_id: &str, child: Relative, policy: i32) {
-        if !namespace_id.is_empty() && namespace_id != self.ties.namespace_id {
-            self.ties.obstacle = Some(Obstacle::OtherNamespace { relation: "child", workflow_id: child.workflow_id });
+    pub(super) fn record_child(&mut self, namespace_id: &str, child: Relative, policy: i32) {
+        if !namespace_id.is_empty() && namespace_id != self.relations.namespace_id {
+            self.relations.blocker =
+                Some(Blocker::OtherNamespace { relation: "child", workflow_id: child.workflow_id });
         } else if !child.run_id.is_empty() {
-            self.ties.children.push((child, ParentClosePolicy::try_from(policy).unwrap_or_default()));
+            self.relations.children.push((child, ParentClosePolicy::try_from(policy).unwrap_or_default()));
         }
     }
 
     /// Refuses the run if the child with this first run is pending, and turns out to be in another namespace.
     pub(super) fn check_child(&self, namespace_id: &str, run_id: &str) -> Result<()> {
-        if namespace_id.is_empty() || namespace_id == self.ties.namespace_id {
+        if namespace_id.is_empty() || namespace_id == self.relations.namespace_id {
             return Ok(());
         }
-        let Some((child, _)) = self.ties.children.iter().find(|(child, _)| child.run_id == run_id) else {
+        let Some((child, _)) = self.relations.children.iter().find(|(child, _)| child.run_id == run_id) else {
             return Ok(());
         };
-        Err(Obstacle::OtherNamespace { relation: "child", workflow_id: child.workflow_id.clone() }.refusal(self))
+        Err(Blocker::OtherNamespace { relation: "child", workflow_id: child.workflow_id.clone() }.refusal(self))
     }
 
     /// Records whether the run is versioned in one of the ways that deployments have replaced.
-    pub(super) fn note_build_id(&mut self, assigned: String, stamp: Option<WorkerVersionStamp>) {
+    pub(super) fn record_build_id(&mut self, assigned: String, stamp: Option<WorkerVersionStamp>) {
         let stamped = stamp.filter(|stamp| stamp.use_versioning && self.state.versioning.is_none());
         let build_id = Some(assigned).filter(|id| !id.is_empty()).or(stamped.map(|stamp| stamp.build_id));
         if let Some(build_id) = build_id {
-            self.ties.obstacle = Some(Obstacle::BuildId(build_id));
+            self.relations.blocker = Some(Blocker::BuildId(build_id));
         }
     }
 
     /// Records the run's callbacks and Nexus operations.
-    pub(super) fn note_calls(&mut self, described: &DescribeWorkflowExecutionResponse) {
+    pub(super) fn record_calls(&mut self, described: &DescribeWorkflowExecutionResponse) {
         if let Some(pending) = described.pending_nexus_operations.first() {
             let name = format!("{}/{} on endpoint {}", pending.service, pending.operation, pending.endpoint);
-            self.ties.obstacle = Some(Obstacle::NexusOperation(name));
+            self.relations.blocker = Some(Blocker::NexusOperation(name));
         }
         for info in &described.callbacks {
             let url = match info.callback.as_ref().and_then(|callback| callback.variant.as_ref()) {
@@ -217,12 +220,12 @@ impl Run {
                 let (callback, state, call) = (info.callback.clone(), info.state, Some(call));
                 self.state.callbacks.push(record::Callback { callback, state, call, ..record::Callback::default() });
             } else if url != SCHEDULER_CALLBACK {
-                self.ties.has_due_callback |= info.state() != CallbackState::Standby;
+                self.relations.has_due_callback |= info.state() != CallbackState::Standby;
                 if info.attempt >= CALLBACK_ATTEMPTS_MAX {
                     let reason = info.last_attempt_failure.clone().unwrap_or_default().message;
-                    self.ties.obstacle = Some(Obstacle::FailingCallback(reason));
+                    self.relations.blocker = Some(Blocker::FailingCallback(reason));
                 } else if url == SYSTEM_CALLBACK {
-                    self.ties.obstacle.get_or_insert(Obstacle::NexusCaller);
+                    self.relations.blocker.get_or_insert(Blocker::NexusCaller);
                 }
             }
         }
@@ -234,7 +237,7 @@ pub(super) fn schedule_id(attributes: &BTreeMap<String, Payload>) -> Option<Stri
     serde_json::from_slice(&attributes.get("TemporalScheduledById")?.data).ok()
 }
 
-impl Obstacle {
+impl Blocker {
     fn refusal(&self, run: &Run) -> Error {
         let (kind, problem, remedy) = match self {
             Self::BuildId(id) => (

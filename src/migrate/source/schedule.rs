@@ -22,7 +22,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bytes::Bytes;
 use tonic::Status;
 
-use super::{PAGE_SIZE, Page, Result, Run, Source, is_closed, refused, unless_missing, wire};
+use super::{PAGE_SIZE, Page, Result, Run, Source, is_denied, refused, unless_missing, wire};
 use crate::temporal::decode;
 
 /// The workflow behind a schedule has this type. Its id is encoded like that of our entity.
@@ -68,7 +68,7 @@ impl Source {
             unless_missing(self.client.workflow("DescribeSchedule", &request).await)?;
         let action = described.as_ref().and_then(|it| it.schedule.as_ref()?.action.as_ref()?.action.as_ref());
         if let Some(Action::StartWorkflow(workflow)) = action {
-            self.note_task_queue(workflow.task_queue.as_ref().map_or("", |queue| &queue.name));
+            self.record_task_queue(workflow.task_queue.as_ref().map_or("", |queue| &queue.name));
         }
         Ok(described)
     }
@@ -79,7 +79,7 @@ impl Source {
     /// A call failed, or they could not.
     pub async fn check_schedule(&self, id: &str, description: &DescribeScheduleResponse) -> Result<()> {
         match description.info.as_ref().filter(|info| info.buffer_size > 0) {
-            Some(info) => self.scheduler(id).await?.map_or_else(|| hidden(id, info), |_| Ok(())),
+            Some(info) => self.scheduler(id).await?.map_or_else(|| refuse_if_buffered(id, info), |_| Ok(())),
             None => Ok(()),
         }
     }
@@ -109,8 +109,8 @@ impl Source {
             return Ok(());
         };
         let is_running = info.running_workflows.contains(&first);
-        let closed = if is_running { None } else { self.look_up(&first.workflow_id, "").await? };
-        let closed = closed.filter(|run| !run.is_open() && run.ties.first_run_id == first.run_id);
+        let closed = if is_running { None } else { self.read_unchecked(&first.workflow_id, "").await? };
+        let closed = closed.filter(|run| !run.is_open() && run.relations.first_run_id == first.run_id);
         let result = self.last_result(first, closed.as_ref()).await?;
         // Temporal notices a failure late, and does not act on it while the cutover has paused the schedule.
         let paused_since = nanos(&schedule.processed.unwrap_or_default()) - ON_TIME_NANOS;
@@ -137,7 +137,9 @@ impl Source {
         let may_have_work =
             info.buffer_size > 0 || info.overlap_skipped > 0 || info.recent_actions.iter().any(is_off_time);
         let scheduler = if may_have_work { self.scheduler(id).await? } else { None };
-        let Some(scheduler) = scheduler else { return hidden(id, info).map(|()| wire::ScheduleState::default()) };
+        let Some(scheduler) = scheduler else {
+            return refuse_if_buffered(id, info).map(|()| wire::ScheduleState::default());
+        };
         let signal = SignalWorkflowExecutionRequest {
             namespace: self.name(),
             workflow_execution: Some(scheduler.clone()),
@@ -145,7 +147,9 @@ impl Source {
             ..SignalWorkflowExecutionRequest::default()
         };
         match self.client.workflow::<()>("SignalWorkflowExecution", &signal).await {
-            Err(status) if is_closed(&status) => return hidden(id, info).map(|()| wire::ScheduleState::default()),
+            Err(status) if is_denied(&status) => {
+                return refuse_if_buffered(id, info).map(|()| wire::ScheduleState::default());
+            }
             outcome => unless_missing(outcome)?,
         };
         let input = match self.one_event(scheduler, HistoryEventFilterType::CloseEvent).await? {
@@ -169,7 +173,8 @@ impl Source {
         Ok(self.describe(execution).await?.and_then(as_scheduler))
     }
 
-    /// Returns what the latest workflow was given, updated with the outcome of its last run if that has closed.
+    /// Returns the last result and failure that the latest workflow was started with, updated with the outcome of its
+    /// last run if that has closed.
     async fn last_result(&self, first: WorkflowExecution, closed: Option<&Run>) -> Result<ScheduleResult> {
         let mut result = ScheduleResult::default();
         if let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
@@ -213,7 +218,7 @@ impl Source {
 }
 
 /// Refuses a schedule whose state Temporal does not show, if it has buffered actions.
-fn hidden(id: &str, info: &ScheduleInfo) -> Result<()> {
+fn refuse_if_buffered(id: &str, info: &ScheduleInfo) -> Result<()> {
     if info.buffer_size <= 0 {
         return Ok(());
     }

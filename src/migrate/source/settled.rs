@@ -1,4 +1,4 @@
-//! Finds the effects that Temporal still has to carry from one run to another.
+//! Finds the effects that Temporal has yet to deliver from one run to another.
 //!
 //! # Contract
 //! Temporal keeps such effects in queues that cannot be read, so they are inferred from the state at both ends. The
@@ -11,7 +11,8 @@ use super::{Relative, Result, Run, Source};
 
 /// The most resets of a parent that are followed.
 const RESETS_MAX: usize = 16;
-/// A run that starts this long after its parent closed has not overtaken the close policy, but has outlived it.
+/// If a child's run starts this long after its parent closed, the parent close policy has already been applied, and is
+/// not pending.
 const POLICY_NANOS_MAX: i64 = 60_000 * NANOS_PER_MS;
 
 impl Source {
@@ -21,10 +22,10 @@ impl Source {
     /// # Errors
     /// A call failed.
     pub async fn unsettled(&self, run: &Run) -> Result<Option<String>> {
-        if run.ties.is_torn {
+        if run.relations.is_torn {
             return Ok(Some("it changed while it was read".to_owned()));
         }
-        if run.ties.has_due_callback {
+        if run.relations.has_due_callback {
             return Ok(Some("Temporal has not delivered one of its completion callbacks yet".to_owned()));
         }
         if run.is_open() {
@@ -35,14 +36,14 @@ impl Source {
         if run.status == WorkflowExecutionStatus::Terminated && !run.state.reset_run_id.is_empty() {
             return Ok(None);
         }
-        let is_final = !run.ties.has_successor && run.status != WorkflowExecutionStatus::ContinuedAsNew;
-        if let Some(parent) = run.ties.parent.as_ref().filter(|_| is_final)
-            && self.awaits(parent, run).await?
+        let is_final = !run.relations.has_successor && run.status != WorkflowExecutionStatus::ContinuedAsNew;
+        if let Some(parent) = run.relations.parent.as_ref().filter(|_| is_final)
+            && self.awaits_close_report(parent, run).await?
         {
             return Ok(Some(format!("its parent {} has not seen it close yet", parent.workflow_id)));
         }
-        for (child, policy) in &run.ties.children {
-            if self.escapes(child, *policy, run).await? {
+        for (child, policy) in &run.relations.children {
+            if self.awaits_close_policy(child, *policy, run).await? {
                 return Ok(Some(format!("its close policy has not reached its child {} yet", child.workflow_id)));
             }
         }
@@ -50,16 +51,16 @@ impl Source {
     }
 
     /// Returns whether Temporal has yet to report the close of `child` to `parent`, or to the run that it was reset to.
-    async fn awaits(&self, parent: &Relative, child: &Run) -> Result<bool> {
+    async fn awaits_close_report(&self, parent: &Relative, child: &Run) -> Result<bool> {
         let closed = |run: &Run| nanos(&run.close_time.unwrap_or_default());
         let (mut run_id, mut was_closed) = (parent.run_id.clone(), false);
         for _ in 0..RESETS_MAX {
-            let Some(found) = self.look_up(&parent.workflow_id, &run_id).await? else { break };
-            let mut pending = found.ties.children.iter().map(|(pending, _)| pending);
+            let Some(found) = self.read_unchecked(&parent.workflow_id, &run_id).await? else { break };
+            let mut pending = found.relations.children.iter().map(|(pending, _)| pending);
             let is_pending =
-                pending.any(|it| it.workflow_id == child.workflow_id && it.run_id == child.ties.first_run_id);
-            // A report that an earlier run took, or that found no open run, is not repeated after a reset.
-            if !is_pending || (was_closed && closed(child) < nanos(&found.ties.start_time)) {
+                pending.any(|it| it.workflow_id == child.workflow_id && it.run_id == child.relations.first_run_id);
+            // A report that an earlier run received, or that found no open run, is not repeated after a reset.
+            if !is_pending || (was_closed && closed(child) < nanos(&found.relations.start_time)) {
                 break;
             }
             if found.is_open() {
@@ -75,22 +76,23 @@ impl Source {
     }
 
     /// Returns whether `child` has yet to be terminated or canceled because `parent` has closed.
-    async fn escapes(&self, child: &Relative, policy: ParentClosePolicy, parent: &Run) -> Result<bool> {
+    async fn awaits_close_policy(&self, child: &Relative, policy: ParentClosePolicy, parent: &Run) -> Result<bool> {
         if policy == ParentClosePolicy::Abandon {
             return Ok(false);
         }
-        let current = self.look_up(&child.workflow_id, "").await?;
+        let current = self.read_unchecked(&child.workflow_id, "").await?;
         // Temporal applies no policy to a child that its parent has inherited through a reset.
-        let is_own = |run: &Run| run.ties.parent.as_ref().is_some_and(|it| it.run_id == parent.run_id);
-        let Some(current) = current.filter(|it| it.is_open() && it.ties.first_run_id == child.run_id && is_own(it))
+        let is_own = |run: &Run| run.relations.parent.as_ref().is_some_and(|it| it.run_id == parent.run_id);
+        let Some(current) =
+            current.filter(|it| it.is_open() && it.relations.first_run_id == child.run_id && is_own(it))
         else {
             return Ok(false);
         };
         // A child can outlive the policy: through a reset, or by continuing as new after it was asked to cancel.
-        let later = nanos(&current.ties.start_time) - nanos(&parent.close_time.unwrap_or_default());
+        let later = nanos(&current.relations.start_time) - nanos(&parent.close_time.unwrap_or_default());
         Ok(match policy {
-            ParentClosePolicy::RequestCancel => !current.ties.is_cancel_requested && later <= 0,
-            _ => later <= if current.ties.is_reset { 0 } else { POLICY_NANOS_MAX },
+            ParentClosePolicy::RequestCancel => !current.relations.is_cancel_requested && later <= 0,
+            _ => later <= if current.relations.is_reset { 0 } else { POLICY_NANOS_MAX },
         })
     }
 }

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowExecutionSt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
 
-use super::run::{Obstacle, Ties, schedule_id};
+use super::run::{Blocker, Relations, schedule_id};
 use super::wire::{self, ActivityInfo, ExecutionInfo, MutableState};
 use super::{Relative, Result, Run, Source, events, if_set, refused, unless_missing};
 
@@ -31,7 +31,7 @@ impl Source {
         let mut stored = response.database_mutable_state.unwrap_or_default();
         let (buffered, parts) = (std::mem::take(&mut stored.buffered_events), parts(&stored));
         let mut run = convert(workflow_id, stored)?;
-        self.check_namespace_id(&run.ties.namespace_id)?;
+        self.check_namespace_id(&run.relations.namespace_id)?;
         for event in buffered {
             let event = events::decode_event(&run, event)?;
             run.state.buffered_events.push(event);
@@ -40,12 +40,12 @@ impl Source {
             let Some(described) = self.describe(run.execution()).await? else { return Ok(None) };
             // An operation that has ended in between is in neither this history nor that description.
             let transitions = described.workflow_execution_info.as_ref().map_or(0, |info| info.state_transition_count);
-            run.ties.is_torn = transitions != run.transitions;
-            run.note_calls(&described);
+            run.relations.is_torn = transitions != run.transitions;
+            run.record_calls(&described);
         }
         let is_known = |part: &str| CALL_PARTS.contains(&part) || PLAIN_PARTS.contains(&part);
         if let Some(part) = parts.into_iter().find(|part| !is_known(part)) {
-            run.ties.obstacle = Some(Obstacle::Unknown(part));
+            run.relations.blocker = Some(Blocker::Unknown(part));
         }
         Ok(Some(run))
     }
@@ -84,13 +84,13 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
         state.request_ids.insert(execution.create_request_id, started);
     }
     let first_run_ids = [execution.first_execution_run_id, info.first_execution_run_id, execution.run_id.clone()];
-    let ties = Ties {
+    let relations = Relations {
         namespace_id: info.namespace_id,
         first_run_id: first_run_ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default(),
         start_time: execution.start_time.unwrap_or_default(),
         is_reset: !info.original_execution_run_id.is_empty() && info.original_execution_run_id != execution.run_id,
         is_cancel_requested: info.cancel_requested,
-        ..Ties::default()
+        ..Relations::default()
     };
     let mut run = Run {
         workflow_id,
@@ -104,19 +104,19 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
         close_time: if_set(info.close_time),
         schedule_id: schedule_id(&info.search_attributes),
         state,
-        ties,
+        relations,
     };
     if execution.state > wire::STATE_COMPLETED || run.status == WorkflowExecutionStatus::Unspecified {
         let problem = format!("it has the unusual state {} with status {}", execution.state, execution.status);
         return Err(refused("unknown-state", run.subject(), problem, "delete the run with tdbg"));
     }
     let parent = Relative { workflow_id: info.parent_workflow_id, run_id: info.parent_run_id };
-    run.note_parent(&info.parent_namespace_id, parent);
+    run.record_parent(&info.parent_namespace_id, parent);
     for child in stored.child_execution_infos.into_values() {
         let relative = Relative { workflow_id: child.started_workflow_id, run_id: child.started_run_id };
-        run.note_child(&child.namespace_id, relative, child.parent_close_policy);
+        run.record_child(&child.namespace_id, relative, child.parent_close_policy);
     }
-    run.note_build_id(info.assigned_build_id, info.most_recent_worker_version_stamp);
+    run.record_build_id(info.assigned_build_id, info.most_recent_worker_version_stamp);
     Ok(run)
 }
 

@@ -85,7 +85,7 @@ impl Connection {
         Ok(grpc.unary(request, path, RawCodec).await?.into_inner())
     }
 
-    /// Calls in flight keep the connection that they began on.
+    /// Returns the error for a timeout, and replaces a silent connection. Calls in flight keep the old one.
     fn timed_out(&self) -> Status {
         let mut current = self.channel.lock();
         if current.1.elapsed() >= SILENCE_MAX

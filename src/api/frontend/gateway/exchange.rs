@@ -1,16 +1,16 @@
 //! One call to Temporal, and the confirmation of its response.
 //!
 //! # Contract
-//! | After Temporal has responded to | The response stands once |
+//! | After Temporal has responded to | The response is confirmed once |
 //! | --- | --- |
-//! | A write of an entity, or a poll with a task, during an import | The entity's shard has committed a mark |
+//! | A write of an entity, or a poll with a task, during an import | The entity's shard has committed a dirty marker |
 //! | A request for a further page | It arrives, since the first page was confirmed |
 //! | Any other read or write | A read barrier shows that Temporal still owns the namespace, which is not sealed |
 //!
 //! A failure is confirmed too: it may hide an effect, or reveal one. While the namespace is sealed, the response waits
 //! for the outcome of the cutover. So a node with stale metadata can forward a call, but never acknowledge it.
 //!
-//! An exchange is a task of its own, so that a write is marked even if its caller has gone.
+//! An exchange is a task of its own, so that a write gets its dirty marker even if its caller has gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,11 +43,11 @@ use crate::frontend::{Result, check, entity_id, errors};
 const POLL_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long a poll that has outlasted the cutover may still return a task, which the copy may show as started.
 const POLL_GRACE: Duration = Duration::from_secs(1);
-/// Temporal ends a poll sooner than this only if it means to, such as for a worker that shuts down.
+/// Temporal ends a poll sooner than this only on purpose, such as for a worker that shuts down.
 const POLL_TIME_MIN: Duration = Duration::from_millis(500);
-/// The least time that a mark gets, even after the caller's deadline.
+/// The least time for committing a dirty marker, even after the caller's deadline.
 const CONFIRM_TIME_MIN: Duration = Duration::from_secs(10);
-/// The pause before a refused mark is tried again. The shard's metadata may be behind this node's, or ahead of it.
+/// The pause before a refused dirty marker is retried. The shard's metadata may be behind this node's, or ahead of it.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
 
 /// The result of an exchange.
@@ -61,7 +61,7 @@ pub enum Answer {
 }
 
 impl Passage {
-    /// Forwards the call once. Dropping the future cancels a poll or a wait, but not a write or its mark.
+    /// Forwards the call once. Dropping the future cancels a poll or a wait, but not a write or its dirty marker.
     pub(super) async fn exchange(
         self: &Arc<Self>,
         namespace: Arc<NamespaceEntry>,
@@ -183,7 +183,8 @@ impl Passage {
         }
     }
 
-    /// Checks that an entity can be marked, and notes that this client does not write to it behind our back.
+    /// Checks that the entity's id is valid for a dirty marker, and records the call's fingerprints, so that its events
+    /// are not reported as direct writes.
     fn note(&self, subject: &Subject) -> Result<()> {
         if !subject.encoded_id.is_empty() {
             check::workflow_id(&subject.encoded_id, &self.frontend.settings().core)?;
@@ -213,7 +214,7 @@ impl Passage {
         self.confirm(Subject { encoded_id, run_ids: vec![run.run_id] }, None).await
     }
 
-    /// Returns whether Temporal's response stands. If not, this cluster has taken over.
+    /// Returns whether Temporal's response is confirmed. If not, this cluster has taken over.
     async fn confirm(&self, subject: Subject, mut counted: Option<ForwardedCall>) -> Result<bool> {
         let deadline = self.deadline().max(Instant::now() + CONFIRM_TIME_MIN);
         let needs_mark = |phase: Phase| phase.is_importing() && !subject.encoded_id.is_empty();
@@ -247,7 +248,7 @@ impl Passage {
         let confirmed: Result<bool> =
             timeout_at(deadline, confirming).await.unwrap_or_else(|_| Err(errors::deadline_exceeded()));
         drop(counted);
-        // Whatever the reason, the call may have taken effect, so its caller must not take this for a refusal.
+        // Whatever the reason, the call may have taken effect, so its caller must not treat this as a refusal.
         confirmed.map_err(|rejection| unconfirmed(&rejection.message))
     }
 
@@ -299,7 +300,7 @@ fn until_accepted(request: &[u8]) -> Bytes {
 
 fn rejection(status: &Status) -> Rejection {
     match status.code() {
-        // These are about our credentials. A worker would take them to be about its own, and stop.
+        // These are about our credentials. A worker would assume that its own were rejected, and stop.
         _ if temporal::errors::is_unauthorized(status) => bad_credentials(),
         Code::Cancelled => plain(code::UNAVAILABLE, "Temporal canceled the call"),
         code => Rejection {

@@ -1,4 +1,4 @@
-//! Finds the fields that the gateway needs in encoded messages, by their names in the API's descriptors.
+//! Finds the fields that the migration proxy needs in encoded messages, by their names in the API's descriptors.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -49,13 +49,14 @@ pub struct Layout {
     request_id: Path,
     identity: Path,
     schedule_id: Path,
-    /// For a deployment or a task queue's configuration: the prefix of the id that is marked for it, and its name.
+    /// For a deployment or a task queue's configuration: the prefix of the id of its dirty marker, and its name.
     setting: Option<(&'static str, Path)>,
     /// The workflow id and the run id.
     requested: (Path, Path),
     returned: (Path, Path),
     returned_token: Path,
-    /// The flag that asks for a workflow task in the response, and the one with which a worker depends on that.
+    /// The field `request_eager_execution` or `return_new_workflow_task`, and the field
+    /// `force_create_new_workflow_task`.
     eager: (Path, Path),
 }
 
@@ -170,7 +171,8 @@ impl Layout {
         request
     }
 
-    /// Returns the request without its wish for a workflow task in the response, unless its worker depends on that.
+    /// Returns the request with `request_eager_execution` or `return_new_workflow_task` cleared, unless it sets
+    /// `force_create_new_workflow_task`.
     pub fn without_eager_task(&self, request: &Bytes) -> Bytes {
         let (wish, need) = &self.eager;
         let Some(&number) = wish.0.first().filter(|_| wish.is_set(request) && !need.is_set(request)) else {
@@ -233,7 +235,8 @@ mod tests {
 
     use super::*;
 
-    /// A write that names no entity gets no mark, so it must change only what a cutover reads again in any case.
+    /// A write that names no entity gets no dirty marker, so it must change only what a cutover reads again in any
+    /// case.
     #[test]
     fn only_settings_and_what_cannot_move_are_written_without_a_subject() {
         let has_none = |it: &Layout| [&it.token, &it.schedule_id, &it.requested.0].iter().all(|path| path.0.is_empty());

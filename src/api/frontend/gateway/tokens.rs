@@ -1,8 +1,8 @@
 //! Carries task tokens and history tokens across a change of owner.
 //!
-//! Temporal's tokens are unsigned messages, from `token/v1/message.proto` in its server. Ours begin with a byte that
-//! is not a field's key, so neither is ever taken for the other. An unsigned token proves nothing: its caller must be
-//! authorized in the namespace that it names, and the state machine accepts it only for an imported attempt.
+//! Temporal's tokens are unsigned messages, from `token/v1/message.proto` in its server. Ours begin with a byte that is
+//! not a field's key, so the two cannot be confused. An unsigned token proves nothing: its caller must be authorized in
+//! the namespace that it names, and the state machine accepts it only for an imported attempt.
 
 use bristlecone_base::token::Tokens;
 use bristlecone_proto::entity::{ActivityTaskToken, EntityId, HistoryPageToken, WorkflowTaskToken};

@@ -1,18 +1,18 @@
-//! Enforces the hold on a namespace that is being migrated or restored, and admits its imports and marks.
+//! Enforces the hold on a namespace that is being migrated or restored, and accepts its imports and dirty markers.
 //!
 //! # Contract
 //! | Input | Is accepted |
 //! | --- | --- |
-//! | A gateway's mark | while the namespace is being copied, until it is sealed |
-//! | A copy, or the copier's mark | while the namespace is being copied |
+//! | A dirty marker from the migration proxy | while the namespace is being copied, until it is sealed |
+//! | A copy, or a dirty marker from the copier | while the namespace is being copied |
 //! | A restore | unless the namespace is being exported, or is held for another reason |
 //! | The deletion of a run by the cluster itself | also in a held namespace that is being deleted or discarded |
 //! | Any other change, or a task's start | unless the namespace is held |
 //!
-//! A refusal waits for a metadata read barrier, so none comes from a phase that has ended. A stricter phase is in force
-//! once the shard has been fenced. A fence follows the seal, but none follows the commit. So the copier's inputs wait
-//! for a barrier too once the namespace is sealed. Otherwise a leader that has not learned of the commit could let a
-//! deposed copier overwrite what has happened since.
+//! A refusal waits for a metadata read barrier, so it is never based on a phase that has ended. A stricter phase is in
+//! force once the shard has been fenced. A fence follows the seal, but none follows the commit. So the copier's inputs
+//! wait for a barrier too once the namespace is sealed. Otherwise a leader that has not learned of the commit could let
+//! a deposed copier overwrite what has happened since.
 
 use bristlecone_machine::input::{Properties, Writer};
 use bristlecone_machine::reply::{self, code};
@@ -33,7 +33,7 @@ use crate::shard::{CallError, EntityKey};
 impl Actor {
     /// Returns the message, unless its namespace's phase refuses it or it has to wait for current metadata.
     pub(super) fn pass_migration(&mut self, key: &EntityKey, message: ShardMessage) -> Option<ShardMessage> {
-        // An export waits until no message is on its way, and busy schedules would keep sending some.
+        // An export waits until no message is in flight, and busy schedules would keep sending some.
         if is_wake(&message.body)
             && message.entity.kind() == EntityKind::Schedule
             && self.ctx.meta.borrow().namespace_by_id(key.namespace_id()).map(|entry| entry.record.migration_phase())
@@ -74,8 +74,8 @@ impl Actor {
         meta.frozen_namespaces().contains(id) && meta.namespace_by_id(id).is_some_and(|entry| entry.is_held())
     }
 
-    /// Stops the timers of the frozen namespaces. When one thaws, offers its tasks again, whose claims were refused,
-    /// and lets the heartbeats that waited for it arrive before any timer fires.
+    /// Stops the timers of the frozen namespaces. When one is no longer frozen, offers its tasks again, whose claims
+    /// were refused, and lets the heartbeats that waited for it arrive before any timer fires.
     pub(super) fn follow_frozen_namespaces(&mut self) {
         if self.deadlines.set_frozen(self.ctx.meta.borrow().frozen_namespaces(), &self.slots) {
             self.reoffer.request_all();

@@ -308,7 +308,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Deletes the entity record if there is no run, schedule, quarantine, mark, message, receipt or due callback.
+    /// Deletes the entity record if there is no run, schedule, quarantine, dirty marker, message, receipt or due
+    /// callback.
     fn drop_empty_record(&mut self) {
         let entity = &mut self.entity;
         let empty = |record: &record::Entity| {

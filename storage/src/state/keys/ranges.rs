@@ -120,7 +120,7 @@ pub fn permits(slot: Slot) -> KeyRange {
     table(slot, 0x28)
 }
 
-/// Returns the range of a namespace's marks in a slot.
+/// Returns the range of a namespace's dirty markers in a slot.
 pub fn marks(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x29).with(&Id::new(namespace_id)).range()
 }

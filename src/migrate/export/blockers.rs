@@ -1,4 +1,4 @@
-//! Says what keeps a namespace from moving, and whether waiting helps.
+//! Decides which blockers delay an export and which fail it, and describes them.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::{Error, Result};
 /// The most ids that a message names for one kind.
 const EXAMPLES_MAX: usize = 5;
 
-/// When an obstacle ends by itself.
+/// When a blocker ends by itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ends {
     /// Within moments, once no task is dispatched.
@@ -22,12 +22,12 @@ enum Ends {
     Never,
 }
 
-/// Fails if there are obstacles that waiting does not remove, and names them all.
+/// Fails if there are blockers that waiting does not remove, and names them all.
 pub(super) fn check_permanent(found: &[Obstacle]) -> Result<()> {
     describe(found, |kind| explain(kind).0 == Ends::Never).map_or(Ok(()), |reasons| Err(Error::Permanent(reasons)))
 }
 
-/// Describes the obstacles that must end before applications are paused, or returns `None` if the drain is complete.
+/// Describes the blockers that must end before applications are paused, or returns `None` if the drain is complete.
 /// Fails if one is permanent, or if they have outlasted the drain's `time_left`.
 pub(super) fn of_drain(found: &[Obstacle], options: Options, time_left: Duration) -> Result<Option<String>> {
     check_permanent(found)?;
@@ -38,7 +38,7 @@ pub(super) fn of_drain(found: &[Obstacle], options: Options, time_left: Duration
     }
 }
 
-/// Describes the obstacles that must end before open runs are copied.
+/// Describes the blockers that must end before open runs are copied.
 pub(super) fn of_open_runs(found: &[Obstacle], options: Options) -> Option<String> {
     describe(found, |kind| !is_restarted(kind, options))
 }
@@ -64,7 +64,7 @@ fn describe(found: &[Obstacle], matters: impl Fn(Kind) -> bool) -> Option<String
     kinds.sort_unstable();
     kinds.dedup();
     let sentence = |kind: Kind| {
-        let of_kind = found.iter().filter(|obstacle| obstacle.kind() == kind).take(EXAMPLES_MAX);
+        let of_kind = found.iter().filter(|blocker| blocker.kind() == kind).take(EXAMPLES_MAX);
         let ids: Vec<String> = of_kind.map(|it| format!("{:?}", EntityKind::decode(&it.encoded_id).1)).collect();
         let (_, problem, remedy) = explain(kind);
         format!("{problem}, for example in {}; {remedy}", ids.join(", "))
@@ -110,7 +110,7 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
             "let those children finish",
         ),
         Kind::Quarantine => (Ends::Never, "workflows are quarantined", "release or delete them"),
-        Kind::Unspecified => (Ends::Never, "a newer node reports an unknown obstacle", "finish the upgrade"),
+        Kind::Unspecified => (Ends::Never, "a newer node reports an unknown blocker", "finish the upgrade"),
     }
 }
 
