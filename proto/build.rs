@@ -66,7 +66,7 @@ const BOXED: &[&str] = &[
     ".bristlecone.entity.v1.Import.kind.run",
     ".bristlecone.entity.v1.Import.kind.schedule",
     ".bristlecone.entity.v1.Reply.kind.imported",
-    ".bristlecone.record.v1.Entity.mark",
+    ".bristlecone.record.v1.Entity.dirty_marker",
     ".bristlecone.entity.v1.Reset.staged",
     ".bristlecone.record.v1.Entity.staging",
     ".bristlecone.record.v1.Head.standalone",

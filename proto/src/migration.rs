@@ -35,7 +35,7 @@ impl Phase {
     }
 
     /// Returns whether shards accept dirty markers from the migration proxy.
-    pub const fn accepts_marks(self) -> bool {
+    pub const fn accepts_dirty_markers(self) -> bool {
         self.is_importing() && !matches!(self, Self::Sealed)
     }
 

@@ -118,7 +118,7 @@ fn classify(key: &Key<'_>) -> (&'static str, Vec<String>) {
         Key::RunCount { namespace, .. } => ("run counts", vec![namespace.to_string()]),
         Key::Usage { namespace, .. } => ("usage", vec![namespace.to_string()]),
         Key::Permit { namespace, .. } => ("permits", vec![namespace.to_string()]),
-        Key::Mark { namespace, .. } => ("marks", vec![namespace.to_string()]),
+        Key::DirtyMarker { namespace, .. } => ("dirty markers", vec![namespace.to_string()]),
         Key::LimitOwner { namespace, .. } => ("limit owners", vec![namespace.to_string()]),
         Key::Namespace { namespace } => ("namespaces", vec![namespace.to_string()]),
         _ => ("others", Vec::new()),

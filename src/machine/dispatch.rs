@@ -106,8 +106,8 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         | Kind::Delete(_)
         | Kind::Import(_)
         | Kind::InspectImport(_)
-        | Kind::AddMark(_)
-        | Kind::ClearMark(_)
+        | Kind::AddDirtyMarker(_)
+        | Kind::ClearDirtyMarker(_)
         | Kind::PurgeEntity(_) => decide_common(draft, input),
 
         Kind::StartStandalone(_)
@@ -195,8 +195,8 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::PurgeRun(input) => delete::purge(draft, input),
         Kind::Import(input) => import::import(draft, input),
         Kind::InspectImport(input) => import::inspect(draft, &input.run_id),
-        Kind::AddMark(input) => import::mark::add(draft, input),
-        Kind::ClearMark(input) => import::mark::clear(draft, input.counter),
+        Kind::AddDirtyMarker(input) => import::dirty_marker::add(draft, input),
+        Kind::ClearDirtyMarker(input) => import::dirty_marker::clear(draft, input.counter),
         // Namespace deletion sends these two to entities of every kind.
         Kind::Delete(input) => delete::delete(draft, input),
         Kind::PurgeEntity(_) => delete::purge_entity(draft),

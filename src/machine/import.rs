@@ -17,8 +17,8 @@
 //! A copy gains no event that its source lacks, and sends nothing. Neither does a closed run. No import replaces an
 //! open run as the current one.
 
+pub(crate) mod dirty_marker;
 mod events;
-pub(crate) mod mark;
 mod state;
 
 use alloc::format;
@@ -44,7 +44,7 @@ const COPY_SOURCE: u64 = 0;
 pub(crate) fn import(draft: Draft<'_>, input: &Import) -> Step {
     // The events have their own principals.
     let mut draft = draft.on_behalf_of(None);
-    if let Err(rejection) = mark::admit_import(&mut draft, input.mark) {
+    if let Err(rejection) = dirty_marker::admit_import(&mut draft, input.marker_counter) {
         return draft.reject(rejection);
     }
     match (&input.kind, draft.id().kind()) {
@@ -276,7 +276,7 @@ fn progress(draft: &Draft<'_>, run_id: &str) -> Reply {
         is_unsettled: visible.is_some_and(|run| run.head.is_unsettled),
         is_current_open: entity.current().is_some_and(Run::is_running),
         pending_event_ids: staged.map(reset::unanswered).map_or(Vec::new(), Vec::from_iter),
-        mark: record.and_then(|record| record.mark.as_deref().cloned()),
+        dirty_marker: record.and_then(|record| record.dirty_marker.as_deref().cloned()),
         current_run_id,
     };
     reply::of(Answer::Imported(progress.into()))

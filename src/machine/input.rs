@@ -130,8 +130,8 @@ fn row(kind: &Kind) -> (Lane, Priority, Writer, Class, bool) {
         Kind::Stage(_)                  => (Changes,     Normal,     Operator,    StartsRun,      true),
         Kind::Import(_)                 => (Starts,      Start,      Operator,    StartsRun,      true),
         Kind::InspectImport(_)          => (Reads,       Normal,     Internal,    Plain,          true),
-        Kind::AddMark(_)                => (Completions, Completion, Operator,    StartsRun,      true),
-        Kind::ClearMark(_)              => (Changes,     Normal,     Operator,    Plain,          true),
+        Kind::AddDirtyMarker(_)         => (Completions, Completion, Operator,    StartsRun,      true),
+        Kind::ClearDirtyMarker(_)       => (Changes,     Normal,     Operator,    Plain,          true),
         Kind::PauseWorkflow(r)          => (Changes,     Normal,     Operator,    Plain,          has(&r.request_id)),
         Kind::UnpauseWorkflow(_)        => (Changes,     Normal,     Operator,    Plain,          false),
         Kind::UpdateWorkflowOptions(r)  => (Changes,     Normal,     Operator,    Plain,          !fast_forwards(r)),
@@ -209,8 +209,8 @@ pub(crate) fn target_run(kind: &Kind) -> Option<&str> {
         | Kind::ScheduledStart(_)
         | Kind::Quarantine(_)
         | Kind::Fence(_)
-        | Kind::AddMark(_)
-        | Kind::ClearMark(_)
+        | Kind::AddDirtyMarker(_)
+        | Kind::ClearDirtyMarker(_)
         | Kind::CreateSchedule(_)
         | Kind::DescribeSchedule(_)
         | Kind::UpdateSchedule(_)

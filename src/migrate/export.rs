@@ -346,8 +346,8 @@ impl Export<'_> {
         })
     }
 
-    async fn blockers(&self) -> Result<Vec<blockers::Obstacle>> {
-        Ok(self.ctx.scanner.scan_runs(self.id, Part::Obstacles, &BTreeMap::new(), deadline()).await?.obstacles)
+    async fn blockers(&self) -> Result<Vec<blockers::Blocker>> {
+        Ok(self.ctx.scanner.scan_runs(self.id, Part::Blockers, &BTreeMap::new(), deadline()).await?.blockers)
     }
 
     fn namespace(&self) -> Result<Namespace> {

@@ -4,8 +4,8 @@ use std::ops::{ControlFlow, Range};
 
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::SlotRange;
-use bristlecone_proto::node::{ListMarks, MarkPage, mark_page, request, response};
-use bristlecone_proto::record::Mark;
+use bristlecone_proto::node::{DirtyMarkerPage, ListDirtyMarkers, dirty_marker_page, request, response};
+use bristlecone_proto::record::DirtyMarker;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot, slot_of};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use tokio::time::Instant;
@@ -29,16 +29,16 @@ impl MigrationScanner {
     ///
     /// # Errors
     /// `UNAVAILABLE` if a shard has no leader or cannot read its store, or `DEADLINE_EXCEEDED`.
-    pub async fn marks(
+    pub async fn dirty_markers(
         &self,
         namespace_id: &str,
         after: &str,
         limit: u32,
         count_max: u64,
         deadline: Instant,
-    ) -> Result<MarkPage> {
+    ) -> Result<DirtyMarkerPage> {
         let first = if after.is_empty() { 0 } else { slot_of(namespace_id, after) };
-        let list = ListMarks {
+        let list = ListDirtyMarkers {
             namespace_id: namespace_id.into(),
             after: after.into(),
             limit,
@@ -46,14 +46,14 @@ impl MigrationScanner {
             ..Default::default()
         };
         let mut pages = Vec::new();
-        let take = |page: MarkPage| -> Result<()> {
+        let take = |page: DirtyMarkerPage| -> Result<()> {
             pages.push(page);
             Ok(())
         };
         let parts = divide(&self.router.meta(), first..keys::SLOTS);
-        fan_out(parts, usize::MAX, |asked| self.marks_of_shard(asked, &list, deadline), take).await?;
+        fan_out(parts, usize::MAX, |asked| self.markers_of_shard(asked, &list, deadline), take).await?;
         pages.sort_by_key(|page| page.slots.map(|slots| slots.first_slot));
-        let mut all = MarkPage::default();
+        let mut all = DirtyMarkerPage::default();
         for page in pages {
             // After a shard that has listed only some of its markers, the next page must continue with the others.
             if all.items.len() as u64 == all.count {
@@ -65,23 +65,23 @@ impl MigrationScanner {
         Ok(all)
     }
 
-    async fn marks_of_shard(
+    async fn markers_of_shard(
         &self,
         asked: Range<Slot>,
-        list: &ListMarks,
+        list: &ListDirtyMarkers,
         deadline: Instant,
-    ) -> Result<(Option<SlotRange>, MarkPage)> {
+    ) -> Result<(Option<SlotRange>, DirtyMarkerPage)> {
         let group_id = self.router.owner_of(asked.start)?;
-        let list = ListMarks { group_id, slots: Some(slots::to_message(&asked)), ..list.clone() };
-        let serve = |list| self.serve_marks(list);
-        match self.router.ask_leader(group_id, list, request::Kind::ListMarks, serve, deadline).await? {
-            response::Kind::MarkPage(page) => Ok((page.slots, page)),
+        let list = ListDirtyMarkers { group_id, slots: Some(slots::to_message(&asked)), ..list.clone() };
+        let serve = |list| self.serve_dirty_markers(list);
+        match self.router.ask_leader(group_id, list, request::Kind::ListDirtyMarkers, serve, deadline).await? {
+            response::Kind::DirtyMarkerPage(page) => Ok((page.slots, page)),
             _ => Err(unexpected_response(group_id)),
         }
     }
 
     /// Reads the dirty markers of a shard that this node leads.
-    pub async fn serve_marks(&self, list: ListMarks) -> response::Kind {
+    pub async fn serve_dirty_markers(&self, list: ListDirtyMarkers) -> response::Kind {
         let asked = list.slots.map(slots::of_message);
         let first = asked.as_ref().map(|asked| asked.start);
         let group_id = match self.router.confirm_leader(list.group_id, first).await {
@@ -94,33 +94,34 @@ impl MigrationScanner {
             owned.and_then(|owned| owned.map(|owned| scan(&*view, owned, &list)).transpose())
         });
         match scanned.await {
-            Ok(Some(page)) => response::Kind::MarkPage(page),
+            Ok(Some(page)) => response::Kind::DirtyMarkerPage(page),
             Ok(None) => self.router.not_leader(group_id),
             Err(error) => response::Kind::Failed(self.store.read_failed(&error)),
         }
     }
 }
 
-fn scan(store: &dyn Read, owned: Range<Slot>, list: &ListMarks) -> std::result::Result<MarkPage, Error> {
-    let mut page = MarkPage { slots: Some(slots::to_message(&owned)), ..MarkPage::default() };
+fn scan(store: &dyn Read, owned: Range<Slot>, list: &ListDirtyMarkers) -> std::result::Result<DirtyMarkerPage, Error> {
+    let mut page = DirtyMarkerPage { slots: Some(slots::to_message(&owned)), ..DirtyMarkerPage::default() };
     let (enough, mut bytes) = (list.count_max.max(u64::from(list.limit) + 1), 0);
     let after_slot = (!list.after.is_empty()).then(|| slot_of(&list.namespace_id, &list.after));
     for slot in owned {
-        let mut range = keys::marks(slot, &list.namespace_id);
+        let mut range = keys::dirty_markers(slot, &list.namespace_id);
         if after_slot == Some(slot) {
-            let after = Key::Mark { namespace: Id::new(&list.namespace_id), workflow: list.after.as_str().into() };
+            let after =
+                Key::DirtyMarker { namespace: Id::new(&list.namespace_id), workflow: list.after.as_str().into() };
             range.start = KeyRange::one(after.encode(slot)).end;
         }
         store.scan(&range, Direction::Forward, &mut |key, value| {
             page.count += 1;
             if page.items.len() < list.limit as usize
                 && bytes < PAGE_BYTES_MAX
-                && let Ok((_, Key::Mark { workflow, .. })) = Key::parse(key)
+                && let Ok((_, Key::DirtyMarker { workflow, .. })) = Key::parse(key)
             {
                 bytes += key.len() + value.len();
                 // A row that cannot be decoded must not hide its entity.
-                let mark = Some(Mark::decode(value).unwrap_or_default());
-                page.items.push(mark_page::Item { encoded_id: workflow.into_owned(), mark });
+                let dirty_marker = Some(DirtyMarker::decode(value).unwrap_or_default());
+                page.items.push(dirty_marker_page::Item { encoded_id: workflow.into_owned(), dirty_marker });
             }
             if page.count < enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;

@@ -13,8 +13,8 @@ use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::{duration_nanos, nanos};
 use bristlecone_proto::entity::{EntityId, SlotRange};
 use bristlecone_proto::node::scan_runs::{Cursor, Part};
-use bristlecone_proto::node::scanned_runs::obstacle::Kind;
-use bristlecone_proto::node::scanned_runs::{self, Obstacle};
+use bristlecone_proto::node::scanned_runs::blocker::Kind;
+use bristlecone_proto::node::scanned_runs::{self, Blocker};
 use bristlecone_proto::node::{ScanRuns, ScannedRuns, request, response};
 use bristlecone_proto::temporal::api::common::v1::callback::Variant;
 use bristlecone_proto::temporal::api::history::v1::History;
@@ -34,7 +34,7 @@ use crate::routing::fan_out::{divide, fan_out, owned_slots};
 pub const RUNS_PER_SLOT: usize = 8;
 /// A shard adds no further run to a response of this size.
 const RESPONSE_BYTES: usize = 256 << 10;
-const OBSTACLES_PER_KIND: usize = 5;
+const BLOCKERS_PER_KIND: usize = 5;
 /// Temporal's default limits, above which it terminates a run.
 const TEMPORAL_EVENTS_MAX: i64 = 50 << 10;
 const TEMPORAL_HISTORY_BYTES_MAX: i64 = 50 << 20;
@@ -49,7 +49,7 @@ struct Scan<'a> {
 }
 
 impl MigrationScanner {
-    /// Returns the next runs of all slots after their `cursors`, or the obstacles to an export. Each shard is read
+    /// Returns the next runs of all slots after their `cursors`, or the blockers of an export. Each shard is read
     /// after a read barrier.
     ///
     /// # Errors
@@ -64,7 +64,7 @@ impl MigrationScanner {
         let mut all = ScannedRuns::default();
         let take = |of_shard: ScannedRuns| -> Result<()> {
             all.runs.extend(of_shard.runs);
-            all.obstacles.extend(of_shard.obstacles);
+            all.blockers.extend(of_shard.blockers);
             Ok(())
         };
         let ask = |asked: Range<Slot>| {
@@ -121,8 +121,8 @@ fn scan_slots(rows: &dyn Read, owned: Range<Slot>, request: &ScanRuns) -> std::r
     let (mut bytes, beginning) = (0, Cursor::default());
     for slot in owned {
         let scan = Scan { rows, slot, namespace_id: &request.namespace_id };
-        if request.part() == Part::Obstacles {
-            scan.find_obstacles(&mut found.obstacles)?;
+        if request.part() == Part::Blockers {
+            scan.find_blockers(&mut found.blockers)?;
             continue;
         }
         let cursor = request.cursors.get(&u32::from(slot)).unwrap_or(&beginning);
@@ -144,7 +144,7 @@ impl Scan<'_> {
         let (all, absent) = (&Attribute::All, &IndexValue::Absent);
         let range = match part {
             Part::Closed => keys::index_closed(self.slot, self.namespace_id, all, absent, cursor.time, OPEN.0 - 1),
-            Part::Open | Part::Obstacles => {
+            Part::Open | Part::Blockers => {
                 keys::index_started(self.slot, self.namespace_id, all, absent, cursor.time, i64::MAX)
             }
         };
@@ -186,11 +186,11 @@ impl Scan<'_> {
         Ok(scanned_runs::Run { run_id, ..scanned })
     }
 
-    fn find_obstacles(&self, found: &mut Vec<Obstacle>) -> std::result::Result<(), LoadError> {
+    fn find_blockers(&self, found: &mut Vec<Blocker>) -> std::result::Result<(), LoadError> {
         let mut add = |kind: Kind, encoded_id: &str| {
             let same = || found.iter().filter(|known| known.kind() == kind);
-            if same().count() < OBSTACLES_PER_KIND && same().all(|known| known.encoded_id != encoded_id) {
-                found.push(Obstacle { kind: kind.into(), encoded_id: encoded_id.to_owned() });
+            if same().count() < BLOCKERS_PER_KIND && same().all(|known| known.encoded_id != encoded_id) {
+                found.push(Blocker { kind: kind.into(), encoded_id: encoded_id.to_owned() });
             }
         };
         let Self { rows, slot, namespace_id } = *self;
@@ -216,13 +216,13 @@ impl Scan<'_> {
             }
             for (time, run_id) in page {
                 let (id, _) = self.listing(&run_id)?;
-                self.obstacles_of(&id, &run_id)?.into_iter().for_each(|kind| add(kind, &id.encoded_id));
+                self.blockers_of(&id, &run_id)?.into_iter().for_each(|kind| add(kind, &id.encoded_id));
                 cursor.advance(time, run_id);
             }
         }
     }
 
-    fn obstacles_of(&self, id: &EntityId, run_id: &str) -> std::result::Result<Vec<Kind>, LoadError> {
+    fn blockers_of(&self, id: &EntityId, run_id: &str) -> std::result::Result<Vec<Kind>, LoadError> {
         Ok(match id.kind() {
             EntityKind::Activity | EntityKind::NexusOperation => vec![Kind::Standalone],
             EntityKind::Schedule => {
@@ -231,7 +231,7 @@ impl Scan<'_> {
             }
             EntityKind::Workflow => {
                 let run = self.load(id, run_id)?;
-                let mut kinds = obstacles_of_run(&run, self.namespace_id);
+                let mut kinds = blockers_of_run(&run, self.namespace_id);
                 kinds.extend(self.has_inherited_child(&run)?.then_some(Kind::InheritedChild));
                 kinds
             }
@@ -268,7 +268,7 @@ impl Scan<'_> {
     }
 }
 
-fn obstacles_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
+fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
     let is_other = |id: &String| !id.is_empty() && id != namespace_id;
     // Such a callback leads to a Nexus caller in this cluster, which Temporal cannot find.
     let has_local_caller = run

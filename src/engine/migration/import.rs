@@ -13,7 +13,8 @@ use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::import::Kind;
 use bristlecone_proto::entity::{
-    AddMark, ClearMark, EntityId, Import, ImportProgress, ImportRun, ImportSchedule, InspectImport, RunState,
+    AddDirtyMarker, ClearDirtyMarker, EntityId, Import, ImportProgress, ImportRun, ImportSchedule, InspectImport,
+    RunState,
 };
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
@@ -49,7 +50,7 @@ impl Router {
     ///
     /// # Errors
     /// As [`Router::call`]. The marker may then exist or not.
-    pub async fn add_mark(&self, entity: &EntityId, marker: AddMark, deadline: Instant) -> Result<bool> {
+    pub async fn add_dirty_marker(&self, entity: &EntityId, marker: AddDirtyMarker, deadline: Instant) -> Result<bool> {
         self.call(entity, marker, deadline).await
     }
 
@@ -58,8 +59,8 @@ impl Router {
     ///
     /// # Errors
     /// As [`Router::call`].
-    pub async fn clear_mark(&self, entity: &EntityId, counter: u64, deadline: Instant) -> Result<bool> {
-        self.call(entity, ClearMark { counter }, deadline).await
+    pub async fn clear_dirty_marker(&self, entity: &EntityId, counter: u64, deadline: Instant) -> Result<bool> {
+        self.call(entity, ClearDirtyMarker { counter }, deadline).await
     }
 
     /// Returns what an entity has of a run, or of its current run if `run_id` is empty.
@@ -203,5 +204,5 @@ pub fn into_batches(events: Vec<HistoryEvent>) -> Vec<History> {
 
 fn copy(marker_counter: u64, kind: Kind) -> Import {
     // All copies share one import id, so that any copier can continue another's import.
-    Import { id: 1, is_copy: true, mark: marker_counter, kind: Some(kind) }
+    Import { id: 1, is_copy: true, marker_counter, kind: Some(kind) }
 }

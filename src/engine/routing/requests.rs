@@ -164,8 +164,8 @@ entity_requests! {
     // Migrations and restores
     Import(entity::Import) -> Imported(Box<entity::ImportProgress>);
     InspectImport(entity::InspectImport) -> Imported(Box<entity::ImportProgress>);
-    AddMark(entity::AddMark) -> IsMarked(bool);
-    ClearMark(entity::ClearMark) -> IsMarked(bool);
+    AddDirtyMarker(entity::AddDirtyMarker) -> IsDirty(bool);
+    ClearDirtyMarker(entity::ClearDirtyMarker) -> IsDirty(bool);
 
     // Maintenance
     Quarantine(entity::Quarantine);

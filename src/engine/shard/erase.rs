@@ -223,8 +223,8 @@ impl ErasurePlan {
                 Some(receipt @ Row::Receipt { .. }) if keeps_messages => left.row(receipt),
                 Some(Row::Entity(Some(record))) => {
                     self.usage = self.usage - Usage::of_entity(&record);
-                    if record.mark.is_some() {
-                        rows::write(slot, id, &Row::Mark(None), &mut self.rows);
+                    if record.dirty_marker.is_some() {
+                        rows::write(slot, id, &Row::DirtyMarker(None), &mut self.rows);
                     }
                     self.run_ids.extend(record.staging.map(|staging| staging.run_id));
                     self.rows.delete(raw);

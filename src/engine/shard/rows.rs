@@ -30,9 +30,10 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
             let key = Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::Record);
             put_or_delete(slot, &key, record.as_ref(), batch);
         }
-        Row::Mark(mark) => {
-            let key = Key::Mark { namespace: Id::new(&id.namespace_id), workflow: Text::from(id.encoded_id.as_str()) };
-            put_or_delete(slot, &key, mark.as_deref(), batch);
+        Row::DirtyMarker(marker) => {
+            let key =
+                Key::DirtyMarker { namespace: Id::new(&id.namespace_id), workflow: Text::from(id.encoded_id.as_str()) };
+            put_or_delete(slot, &key, marker.as_deref(), batch);
         }
         Row::Schedule(schedule) => {
             let key = Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::Schedule);

@@ -79,6 +79,6 @@ pub(crate) fn purge_entity(mut draft: Draft<'_>) -> Step {
     record.quarantined.clear();
     record.current_run_id.clear();
     record.first_run_id.clear();
-    record.mark = None;
+    record.dirty_marker = None;
     draft.finish(reply::done())
 }

@@ -158,7 +158,7 @@ impl Loader {
             | Row::Callback { callback: None, .. }
             | Row::DueCallback { callback: None, .. }
             | Row::Cold { .. }
-            | Row::Mark(_)
+            | Row::DirtyMarker(_)
             | Row::CallbackResult { .. }
             | Row::Call { .. }
             | Row::Task { .. }

@@ -24,7 +24,7 @@ pub enum Row {
     /// The entity record.
     Entity(Option<record::Entity>),
     /// A copy of the entity record's dirty marker, in the table from which markers are listed.
-    Mark(Option<Box<record::Mark>>),
+    DirtyMarker(Option<Box<record::DirtyMarker>>),
     /// A schedule's definition.
     Schedule(Option<Arc<record::Schedule>>),
     /// A schedule's progress.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::migration::Options;
-pub(super) use bristlecone_proto::node::scanned_runs::Obstacle;
-use bristlecone_proto::node::scanned_runs::obstacle::Kind;
+pub(super) use bristlecone_proto::node::scanned_runs::Blocker;
+use bristlecone_proto::node::scanned_runs::blocker::Kind;
 
 use super::{Error, Result};
 
@@ -23,13 +23,13 @@ enum Ends {
 }
 
 /// Fails if there are blockers that waiting does not remove, and names them all.
-pub(super) fn check_permanent(found: &[Obstacle]) -> Result<()> {
+pub(super) fn check_permanent(found: &[Blocker]) -> Result<()> {
     describe(found, |kind| explain(kind).0 == Ends::Never).map_or(Ok(()), |reasons| Err(Error::Permanent(reasons)))
 }
 
 /// Describes the blockers that must end before applications are paused, or returns `None` if the drain is complete.
 /// Fails if one is permanent, or if they have outlasted the drain's `time_left`.
-pub(super) fn of_drain(found: &[Obstacle], options: Options, time_left: Duration) -> Result<Option<String>> {
+pub(super) fn of_drain(found: &[Blocker], options: Options, time_left: Duration) -> Result<Option<String>> {
     check_permanent(found)?;
     let is_late = time_left.is_zero();
     match describe(found, |kind| explain(kind).0 == Ends::Later && !(is_late && is_restarted(kind, options))) {
@@ -39,7 +39,7 @@ pub(super) fn of_drain(found: &[Obstacle], options: Options, time_left: Duration
 }
 
 /// Describes the blockers that must end before open runs are copied.
-pub(super) fn of_open_runs(found: &[Obstacle], options: Options) -> Option<String> {
+pub(super) fn of_open_runs(found: &[Blocker], options: Options) -> Option<String> {
     describe(found, |kind| !is_restarted(kind, options))
 }
 
@@ -59,8 +59,8 @@ fn is_restarted(kind: Kind, options: Options) -> bool {
     options.restarts_activities && kind == Kind::RunningActivity
 }
 
-fn describe(found: &[Obstacle], matters: impl Fn(Kind) -> bool) -> Option<String> {
-    let mut kinds: Vec<Kind> = found.iter().map(Obstacle::kind).filter(|kind| matters(*kind)).collect();
+fn describe(found: &[Blocker], matters: impl Fn(Kind) -> bool) -> Option<String> {
+    let mut kinds: Vec<Kind> = found.iter().map(Blocker::kind).filter(|kind| matters(*kind)).collect();
     kinds.sort_unstable();
     kinds.dedup();
     let sentence = |kind: Kind| {
@@ -120,8 +120,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn found(kinds: &[Kind]) -> Vec<Obstacle> {
-        kinds.iter().map(|kind| Obstacle { kind: (*kind).into(), encoded_id: "order".into() }).collect()
+    fn found(kinds: &[Kind]) -> Vec<Blocker> {
+        kinds.iter().map(|kind| Blocker { kind: (*kind).into(), encoded_id: "order".into() }).collect()
     }
 
     fn failure<T: std::fmt::Debug>(outcome: Result<T>) -> String {
@@ -154,7 +154,7 @@ mod tests {
             failure(of_drain(&mixed, Options::default(), SECOND)),
             r#"workflows are paused, which Temporal cannot import, for example in "order"; unpause them"#
         );
-        assert!(check_permanent(&[Obstacle { kind: i32::MAX, encoded_id: String::new() }]).is_err());
+        assert!(check_permanent(&[Blocker { kind: i32::MAX, encoded_id: String::new() }]).is_err());
     }
 
     #[test]

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bristlecone_machine::reply::code;
 use bristlecone_machine::time::nanos;
-use bristlecone_proto::entity::{AddMark, EntityId, ImportProgress, Rejection};
+use bristlecone_proto::entity::{AddDirtyMarker, EntityId, ImportProgress, Rejection};
 use bristlecone_proto::migration::{Finding, Phase, finding};
-use bristlecone_proto::node::mark_page::Item;
+use bristlecone_proto::node::dirty_marker_page::Item;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::{EntityKind, Message};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -24,7 +24,10 @@ use super::error::{Backoff, RECHECK_PAUSE_MAX};
 use super::report::{LIST_MAX, Operation, new_finding};
 use super::session::Session;
 use super::writers::Timing;
-use super::{DELETION_MARK, DEPLOYMENT_MARK, Error, HISTORY_KIB_MAX, QUEUE_MARK, Result, call_deadline};
+use super::{
+    DELETION_MARKER_PREFIX, DEPLOYMENT_MARKER_PREFIX, Error, HISTORY_KIB_MAX, QUEUE_MARKER_PREFIX, Result,
+    call_deadline,
+};
 use crate::source::{self, Metadata, Relative, Run, Source};
 
 /// The pause between two passes, so that one copy covers several changes of a busy workflow.
@@ -115,7 +118,7 @@ impl Session<'_> {
         self.deferrals.lock().retain(|_, it| urgency == Urgency::Background && it.until > Instant::now());
         let (mut pass, mut after) = (Pass::default(), String::new());
         loop {
-            let page = self.ctx.scanner.marks(&self.id, &after, PAGE_SIZE, COUNT_MAX, call_deadline()).await?;
+            let page = self.ctx.scanner.dirty_markers(&self.id, &after, PAGE_SIZE, COUNT_MAX, call_deadline()).await?;
             self.progress.lock().counts.backlog = page.count;
             let Some(last) = page.items.last() else { break };
             after.clone_from(&last.encoded_id);
@@ -150,7 +153,8 @@ impl Session<'_> {
         if let Some(Deferral { error, .. }) = deferral {
             return error.map_or(Ok(None), Err);
         }
-        let (marker, (kind, business_id)) = (item.mark.unwrap_or_default(), EntityKind::decode(&item.encoded_id));
+        let (marker, (kind, business_id)) =
+            (item.dirty_marker.unwrap_or_default(), EntityKind::decode(&item.encoded_id));
         let entity = self.entity(kind, business_id);
         let outcome = self.copy(&entity, marker.runs.into_keys().collect(), marker.counter, None).await;
         let delay = delay_after(&outcome);
@@ -160,7 +164,7 @@ impl Session<'_> {
         }
         let unsettled = outcome?.unsettled;
         if unsettled.is_none() {
-            self.ctx.router.clear_mark(&entity, marker.counter, call_deadline()).await?;
+            self.ctx.router.clear_dirty_marker(&entity, marker.counter, call_deadline()).await?;
         }
         Ok(unsettled.map(|reason| format!("{}: {reason}", subject(&entity))))
     }
@@ -178,12 +182,12 @@ impl Session<'_> {
         match entity.kind() {
             EntityKind::Workflow => {
                 let id = entity.business_id();
-                let deployment = id.strip_prefix(DEPLOYMENT_MARK).map(Metadata::Deployment);
+                let deployment = id.strip_prefix(DEPLOYMENT_MARKER_PREFIX).map(Metadata::Deployment);
                 // A real workflow may have an id with such a prefix, so the id is also copied as a workflow.
-                if let Some(part) = deployment.or(id.strip_prefix(QUEUE_MARK).map(Metadata::Queue)) {
+                if let Some(part) = deployment.or(id.strip_prefix(QUEUE_MARKER_PREFIX).map(Metadata::Queue)) {
                     Box::pin(self.copy_metadata(part)).await?;
                 }
-                if let Some(deleted) = id.strip_prefix(DELETION_MARK)
+                if let Some(deleted) = id.strip_prefix(DELETION_MARKER_PREFIX)
                     && !Box::pin(self.copy_deletion(deleted, &named)).await?
                 {
                     return Ok(Copied::unsettled("Temporal has not deleted it yet"));
@@ -203,7 +207,7 @@ impl Session<'_> {
     /// which is until Temporal has deleted it or the namespace is sealed.
     async fn copy_deletion(&self, workflow_id: &str, run_ids: &[String]) -> Result<bool> {
         let (source, entity) = (self.source().await?, self.entity(EntityKind::Workflow, workflow_id));
-        if self.inspect(&entity, "").await?.mark.is_some() {
+        if self.inspect(&entity, "").await?.dirty_marker.is_some() {
             return Ok(false);
         }
         for run_id in run_ids {
@@ -217,8 +221,8 @@ impl Session<'_> {
 
     /// Marks an entity dirty. `run_ids` are the runs to copy besides its current one.
     pub async fn mark_dirty(&self, entity: &EntityId, run_ids: Vec<String>) -> Result<()> {
-        let marker = AddMark { run_ids, is_from_gateway: false };
-        if self.ctx.router.add_mark(entity, marker, call_deadline()).await? {
+        let marker = AddDirtyMarker { run_ids, is_from_gateway: false };
+        if self.ctx.router.add_dirty_marker(entity, marker, call_deadline()).await? {
             return Ok(());
         }
         Err(Error::Transient("the namespace is no longer being copied".into()))
@@ -256,7 +260,7 @@ impl Workflow<'_> {
             Some(seen) => (self.run_ids.first().cloned().unwrap_or_default(), seen),
             None => session.inspect(entity, "").await.map(|local| (local.current_run_id.clone(), local))?,
         };
-        if self.marker_counter == 0 && local.mark.is_some() {
+        if self.marker_counter == 0 && local.dirty_marker.is_some() {
             return Ok(Copied::unsettled("it has a dirty marker"));
         }
         let current = self.source.read_run(entity.business_id(), "").await?;

@@ -46,12 +46,12 @@ use crate::temporal::Dialer;
 
 /// The prefix of the workflow id whose dirty marker stands for a worker deployment. The deployment's name follows.
 /// Temporal's listing lags, so it cannot reveal the change.
-pub const DEPLOYMENT_MARK: &str = "bristlecone-deployment:";
+pub const DEPLOYMENT_MARKER_PREFIX: &str = "bristlecone-deployment:";
 /// The same prefix for the configuration of a task queue, which Temporal cannot list at all.
-pub const QUEUE_MARK: &str = "bristlecone-task-queue:";
+pub const QUEUE_MARKER_PREFIX: &str = "bristlecone-task-queue:";
 /// The same prefix for a workflow whose runs Temporal is deleting in the background. Temporal does not show that a
 /// deletion is pending.
-pub const DELETION_MARK: &str = "bristlecone-deletion:";
+pub const DELETION_MARKER_PREFIX: &str = "bristlecone-deletion:";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pauses do not grow, because applications may be waiting for the step.
@@ -118,7 +118,7 @@ impl Context {
     ///
     /// # Errors
     /// `FAILED_PRECONDITION` if the cluster is held, or is a clone.
-    pub fn check_runs(&self) -> std::result::Result<(), Rejection> {
+    pub fn check_enabled(&self) -> std::result::Result<(), Rejection> {
         let view = self.meta.view();
         match view.hold() {
             Some(hold) => Err(reply::failed_precondition(hold.rejection().message)),

@@ -33,7 +33,7 @@ impl Context {
     ) -> BoxFuture<'_, Result<Namespace, Rejection>> {
         Box::pin(async move {
             self.meta.catch_up().await?;
-            self.check_runs()?;
+            self.check_enabled()?;
             let local = self.meta.view().namespace(&request.namespace).map(|entry| entry.record.clone());
             if let Some(known) = local.as_ref().and_then(|local| local.migration.as_deref())
                 && known.phase().is_suspended()

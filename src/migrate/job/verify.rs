@@ -81,7 +81,7 @@ impl Session<'_> {
         };
         self.mark_dirty(entity, vec![run_id.to_owned()]).await?;
         let Some(event_id) = difference else { return Ok(Verdict::Behind) };
-        let counter = self.inspect(entity, run_id).await?.mark.map_or(0, |marker| marker.counter);
+        let counter = self.inspect(entity, run_id).await?.dirty_marker.map_or(0, |marker| marker.counter);
         self.ctx.router.remove_copy(entity, run_id, counter).await?;
         // The copier may have cleared the first marker before the removal.
         self.mark_dirty(entity, vec![run_id.to_owned()]).await?;

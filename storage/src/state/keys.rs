@@ -75,8 +75,8 @@ tagged! {
         /// A running activity attempt that counts towards a concurrency limit (`Permit`), by scheduled event id.
         /// The permit of a running workflow has the id 0.
         0x28 => Permit { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, event: i64 },
-        /// An entity that must be copied from a migration's source (`Mark`).
-        0x29 => Mark { namespace: Id<'a>, workflow: Text<'a> },
+        /// An entity that must be copied from a migration's source (`DirtyMarker`).
+        0x29 => DirtyMarker { namespace: Id<'a>, workflow: Text<'a> },
         /// A run's visibility record (`Visibility`).
         0x30 => Visibility { namespace: Id<'a>, run: Id<'a> },
         /// A visibility index entry. Sorted by attribute and value, then open runs before closed ones, newest first.

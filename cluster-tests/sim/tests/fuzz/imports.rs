@@ -101,7 +101,7 @@ fn apply(entity: &mut Entity, kind: input::Kind, now: i64) -> Result<(), String>
 }
 
 fn import(entity: &mut Entity, run: &ImportRun, is_copy: bool) -> Result<(), String> {
-    let import = Import { id: 1, is_copy, mark: 0, kind: Some(import::Kind::Run(run.clone().into())) };
+    let import = Import { id: 1, is_copy, marker_counter: 0, kind: Some(import::Kind::Run(run.clone().into())) };
     apply(entity, input::Kind::Import(import.into()), NOW * SECOND)
 }
 

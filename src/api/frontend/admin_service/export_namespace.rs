@@ -31,7 +31,7 @@ pub(crate) async fn export_namespace(
         ..given
     };
     admin.meta.catch_up().await?;
-    admin.migrations.check_runs()?;
+    admin.migrations.check_enabled()?;
     let view = admin.meta.view();
     let entry = view.namespace(&name).filter(|entry| !entry.is_deleted() && !entry.is_soft_deleted());
     let namespace = &entry.ok_or_else(|| reply::namespace_not_found(&name))?.record;

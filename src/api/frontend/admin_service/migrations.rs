@@ -43,7 +43,7 @@ pub(crate) async fn verify_migration(
     request: VerifyMigrationRequest,
     deadline: Instant,
 ) -> Result<MigrationStatus> {
-    admin.migrations.check_runs()?;
+    admin.migrations.check_enabled()?;
     change(admin, &request.namespace, Kind::RequestVerification(Done {}), deadline).await
 }
 
@@ -52,7 +52,7 @@ pub(crate) async fn cut_over_migration(
     request: CutOverMigrationRequest,
     deadline: Instant,
 ) -> Result<MigrationStatus> {
-    admin.migrations.check_runs()?;
+    admin.migrations.check_enabled()?;
     let cutover = Cutover {
         pause_max: checked(request.pause_max, PAUSE_SECONDS, "the longest pause")?,
         quiet: checked(request.quiet, QUIET_SECONDS, "the quiet time")?,

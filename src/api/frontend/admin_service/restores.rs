@@ -117,7 +117,7 @@ pub(crate) async fn restore_entity(
     let view = admin.meta.view();
     let entry = view.namespace_by_id(&entity.namespace_id).filter(|entry| entry.record.name == entity.namespace);
     require_accepts_restores(&entry.ok_or_else(|| reply::namespace_not_found(&entity.namespace))?.record)?;
-    match admin.router.call(&entity, Import { is_copy: false, mark: 0, ..import }, deadline).await {
+    match admin.router.call(&entity, Import { is_copy: false, marker_counter: 0, ..import }, deadline).await {
         Ok(progress) => Ok(RestoreEntityResponse { existed: false, pending_event_ids: progress.pending_event_ids }),
         Err(rejection) if rejection.code == code::ALREADY_EXISTS => match run_id {
             // The conflict is with another run.

@@ -18,9 +18,9 @@ use std::time::Duration;
 use bristlecone_base::memory;
 use bristlecone_engine::metadata::{ForwardedCall, NamespaceEntry};
 use bristlecone_machine::reply::{self, code, plain};
-use bristlecone_migrate::job::{DELETION_MARK, Writer};
+use bristlecone_migrate::job::{DELETION_MARKER_PREFIX, Writer};
 use bristlecone_migrate::temporal;
-use bristlecone_proto::entity::{AddMark, Rejection};
+use bristlecone_proto::entity::{AddDirtyMarker, Rejection};
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
@@ -210,14 +210,14 @@ impl Passage {
             Err(status) => return Err(unconfirmed(status.message())),
         };
         let run = run.or(execution).unwrap_or_default();
-        let encoded_id = format!("{DELETION_MARK}{}", run.workflow_id);
+        let encoded_id = format!("{DELETION_MARKER_PREFIX}{}", run.workflow_id);
         self.confirm(Subject { encoded_id, run_ids: vec![run.run_id] }, None).await
     }
 
     /// Returns whether Temporal's response is confirmed. If not, this cluster has taken over.
     async fn confirm(&self, subject: Subject, mut counted: Option<ForwardedCall>) -> Result<bool> {
         let deadline = self.deadline().max(Instant::now() + CONFIRM_TIME_MIN);
-        let needs_mark = |phase: Phase| phase.is_importing() && !subject.encoded_id.is_empty();
+        let needs_marker = |phase: Phase| phase.is_importing() && !subject.encoded_id.is_empty();
         let confirming = async {
             let mut is_current = false;
             loop {
@@ -229,10 +229,10 @@ impl Passage {
                         counted = None;
                         self.wait_while(|namespace| namespace.migration_phase() == Phase::Sealed).await;
                     }
-                    phase if needs_mark(phase) => {
+                    phase if needs_marker(phase) => {
                         let entity = entity_id(&namespace.record, &subject.encoded_id);
-                        let mark = AddMark { run_ids: subject.run_ids.clone(), is_from_gateway: true };
-                        if self.frontend.router().add_mark(&entity, mark, deadline).await? {
+                        let marker = AddDirtyMarker { run_ids: subject.run_ids.clone(), is_from_gateway: true };
+                        if self.frontend.router().add_dirty_marker(&entity, marker, deadline).await? {
                             return Ok(true);
                         }
                         sleep(REFUSAL_PAUSE).await;

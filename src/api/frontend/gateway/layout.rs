@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use bristlecone_base::memory::next_field;
 use bristlecone_base::proto_json;
-use bristlecone_migrate::job::{DEPLOYMENT_MARK, QUEUE_MARK};
+use bristlecone_migrate::job::{DEPLOYMENT_MARKER_PREFIX, QUEUE_MARKER_PREFIX};
 use bristlecone_proto::EntityKind;
 use bytes::Bytes;
 use prost::encoding::{self, WireType, encode_key, encode_varint};
@@ -95,8 +95,10 @@ impl Layout {
             identity: Path::new(&request, IDENTITY),
             schedule_id: field("schedule_id"),
             setting: match rpc.name {
-                "UpdateTaskQueueConfig" => Some((QUEUE_MARK, field("task_queue"))),
-                name => name.contains("Deployment").then(|| (DEPLOYMENT_MARK, Path::new(&request, DEPLOYMENT))),
+                "UpdateTaskQueueConfig" => Some((QUEUE_MARKER_PREFIX, field("task_queue"))),
+                name => {
+                    name.contains("Deployment").then(|| (DEPLOYMENT_MARKER_PREFIX, Path::new(&request, DEPLOYMENT)))
+                }
             },
             requested: (Path::new(&request, WORKFLOW_ID), Path::new(&request, RUN_ID)),
             returned: (Path::new(&response, WORKFLOW_ID), Path::new(&response, RUN_ID)),

@@ -119,14 +119,14 @@ impl Actor {
 /// Returns the reply to an input that the namespace's phase does not accept.
 fn refusal(namespace: Option<&NamespaceEntry>, entity: &EntityId, input: &Input) -> Option<Reply> {
     let phase = namespace.map_or(Phase::Unspecified, |entry| entry.record.migration_phase());
-    let not_marked = || reply::of(ReplyKind::IsMarked(false));
+    let refused_marker = || reply::of(ReplyKind::IsDirty(false));
     let not_now = |text: &str| reply::rejected(reply::failed_precondition(format!("the namespace {text}")));
     match input.kind.as_ref()? {
-        Kind::AddMark(mark) if mark.is_from_gateway => {
-            (!phase.accepts_marks() && !planted!(SealIgnored)).then(not_marked)
+        Kind::AddDirtyMarker(marker) if marker.is_from_gateway => {
+            (!phase.accepts_dirty_markers() && !planted!(SealIgnored)).then(refused_marker)
         }
-        Kind::AddMark(_) => (!phase.is_importing()).then(not_marked),
-        Kind::ClearMark(_) => None,
+        Kind::AddDirtyMarker(_) => (!phase.is_importing()).then(refused_marker),
+        Kind::ClearDirtyMarker(_) => None,
         Kind::Import(import) if import.is_copy => (!phase.is_importing()).then(|| not_now("is not being copied")),
         Kind::Import(_) if namespace.is_none() => Some(reply::rejected(reply::namespace_not_found(&entity.namespace))),
         // The export may have passed the time at which the restored run closed.
@@ -153,7 +153,7 @@ fn refusal(namespace: Option<&NamespaceEntry>, entity: &EntityId, input: &Input)
 fn is_from_copier(input: &Input) -> bool {
     match &input.kind {
         Some(Kind::Import(import)) => import.is_copy,
-        Some(Kind::AddMark(mark)) => !mark.is_from_gateway,
+        Some(Kind::AddDirtyMarker(marker)) => !marker.is_from_gateway,
         _ => false,
     }
 }

@@ -45,8 +45,9 @@ impl Draft<'_> {
                 record.is_test_format = self.ctx.has_feature(Feature::TestOnly);
             }
             rows.push(Row::Entity(self.entity.record.clone()));
-            let [before, mark] = [&self.before.record, &self.entity.record].map(|it| it.as_ref()?.mark.as_ref());
-            rows.extend((before != mark).then(|| Row::Mark(mark.cloned())));
+            let [before, marker] =
+                [&self.before.record, &self.entity.record].map(|it| it.as_ref()?.dirty_marker.as_ref());
+            rows.extend((before != marker).then(|| Row::DirtyMarker(marker.cloned())));
         }
         if self.drops_run_counts {
             rows.extend([Row::DropRunCounts, Row::DropUsage]);
@@ -313,7 +314,7 @@ impl Draft<'_> {
     fn drop_empty_record(&mut self) {
         let entity = &mut self.entity;
         let empty = |record: &record::Entity| {
-            let is_in_use = record.staging.is_some() || record.mark.is_some();
+            let is_in_use = record.staging.is_some() || record.dirty_marker.is_some();
             record.current_run_id.is_empty() && record.quarantined.is_empty() && !is_in_use
         };
         if entity.schedule.is_none()

@@ -107,8 +107,10 @@ fn reply_text(reply: &Reply) -> String {
             format!("ChildOutcome in event {} of {}", child.close_event_id, child.run_id)
         }
         // The mark shows up as a row.
-        Some(reply::Kind::Imported(progress)) => compact(&ImportProgress { mark: None, ..(**progress).clone() }),
-        Some(reply::Kind::IsMarked(is_marked)) => format!("marked {is_marked}"),
+        Some(reply::Kind::Imported(progress)) => {
+            compact(&ImportProgress { dirty_marker: None, ..(**progress).clone() })
+        }
+        Some(reply::Kind::IsDirty(is_marked)) => format!("marked {is_marked}"),
         Some(reply::Kind::Rejected(rejection)) => {
             let detail = rejection.detail.as_ref().map(|d| d.type_url.rsplit('.').next().unwrap_or("").to_string());
             let detail = detail.map(|detail| format!(" [{detail}]")).unwrap_or_default();
@@ -159,11 +161,11 @@ fn row_lines(row: &Row) -> Vec<String> {
             None => vec![format!("{run_id} buffered {arrival} -")],
         },
         Row::Entity(record) => vec![format!("{}entity", sign(record.is_some()))],
-        Row::Mark(Some(mark)) => {
+        Row::DirtyMarker(Some(mark)) => {
             let runs: Vec<_> = mark.runs.keys().collect();
             vec![format!("+mark {} with runs {runs:?}", sequence_text(mark.counter))]
         }
-        Row::Mark(None) => vec!["-mark".into()],
+        Row::DirtyMarker(None) => vec!["-mark".into()],
         Row::Head { .. } | Row::Fields { .. } => Vec::new(),
         Row::Schedule(row) => vec![format!("{}schedule", sign(row.is_some()))],
         Row::ScheduleHead(row) => match row {

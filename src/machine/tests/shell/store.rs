@@ -46,7 +46,7 @@ pub struct Store {
     pub deadlines: BTreeSet<i64>,
     pub calls: BTreeSet<CallKey>,
     pub visibility: BTreeMap<String, record::Visibility>,
-    mark: Option<Box<record::Mark>>,
+    dirty_marker: Option<Box<record::DirtyMarker>>,
 }
 
 impl Store {
@@ -81,7 +81,7 @@ impl Store {
                 };
                 assert_eq!(visibility, *before, "the previous visibility record does not match");
             }
-            Row::Mark(mark) => self.mark.clone_from(mark),
+            Row::DirtyMarker(marker) => self.dirty_marker.clone_from(marker),
             Row::ArchiveDue { .. } | Row::Usage(_) | Row::DropUsage | Row::DropRunCounts => {}
             Row::PurgeRun { run_id } => {
                 assert!(self.permits.iter().all(|(run, _)| run != run_id), "a purged run holds a permit");
@@ -145,7 +145,7 @@ impl Store {
         let row = entity.record.as_ref().map_or(0, |record| record.deadline_row);
         let expected: BTreeSet<i64> = [row].into_iter().filter(|due| *due != 0).collect();
         assert_eq!(self.deadlines, expected);
-        assert_eq!(self.mark, entity.record.as_ref().and_then(|record| record.mark.clone()));
+        assert_eq!(self.dirty_marker, entity.record.as_ref().and_then(|record| record.dirty_marker.clone()));
         self.assert_callback_rows(entity);
         for run in entity.runs.values() {
             let offered = |kind: TaskKind| {
@@ -216,7 +216,7 @@ fn locate(row: &Row) -> (String, Key, bool) {
             (String::new(), Key::CallbackResult(run_id.clone(), *number), result.is_some())
         }
         Row::Task { .. }
-        | Row::Mark(_)
+        | Row::DirtyMarker(_)
         | Row::Permit { .. }
         | Row::Call { .. }
         | Row::Deadline { .. }

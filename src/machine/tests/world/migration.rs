@@ -66,7 +66,7 @@ impl World {
 
 /// Sends an import twice, as its sender does after an unknown outcome.
 fn import(copy: &mut Shell, workflow_id: &str, kind: import::Kind) {
-    let import = input::Kind::Import(Import { id: 1, is_copy: true, mark: 0, kind: Some(kind) }.into());
+    let import = input::Kind::Import(Import { id: 1, is_copy: true, marker_counter: 0, kind: Some(kind) }.into());
     assert_eq!(progress(copy, workflow_id, import.clone()), progress(copy, workflow_id, import));
 }
 

@@ -121,7 +121,7 @@ pub fn permits(slot: Slot) -> KeyRange {
 }
 
 /// Returns the range of a namespace's dirty markers in a slot.
-pub fn marks(slot: Slot, namespace_id: &str) -> KeyRange {
+pub fn dirty_markers(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x29).with(&Id::new(namespace_id)).range()
 }
 

@@ -140,7 +140,7 @@ fn key() -> impl Strategy<Value = Key<'static>> {
             run,
             event
         }),
-        (id(), text()).prop_map(|(namespace, workflow)| Key::Mark { namespace, workflow }),
+        (id(), text()).prop_map(|(namespace, workflow)| Key::DirtyMarker { namespace, workflow }),
         (id(), text()).prop_map(|(namespace, queue)| Key::LimitOwner { namespace, queue }),
         (id(), text()).prop_map(|(namespace, queue)| Key::ConcurrencyLimit { namespace, queue }),
         Just(Key::Cluster),

@@ -16,7 +16,8 @@ use bristlecone_machine::time::timestamp;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{
-    AddMark, ClearMark, Import, ImportRun, ImportSchedule, InspectImport, WorkflowTaskToken, import, reply,
+    AddDirtyMarker, ClearDirtyMarker, Import, ImportRun, ImportSchedule, InspectImport, WorkflowTaskToken, import,
+    reply,
 };
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
@@ -41,7 +42,7 @@ impl Commands {
 
     pub fn read_mark(&mut self, line: &Line) -> String {
         let record = self.shell.entity(&entity_of(line)).and_then(|entity| entity.record.as_ref());
-        let mark = record.and_then(|record| record.mark.as_ref()).expect("a marked entity");
+        let mark = record.and_then(|record| record.dirty_marker.as_ref()).expect("a marked entity");
         self.imports.counters.insert(line.arg().into(), mark.counter);
         "read\n".into()
     }
@@ -51,9 +52,14 @@ impl Commands {
         let kind = match line.name() {
             "inspect-import" => return Some(Kind::InspectImport(InspectImport { run_id })),
             "mark" => {
-                return Some(Kind::AddMark(AddMark { run_ids: vec![run_id], is_from_gateway: line.has("gateway") }));
+                return Some(Kind::AddDirtyMarker(AddDirtyMarker {
+                    run_ids: vec![run_id],
+                    is_from_gateway: line.has("gateway"),
+                }));
             }
-            "clear-mark" => return Some(Kind::ClearMark(ClearMark { counter: self.imports.counters[line.arg()] })),
+            "clear-mark" => {
+                return Some(Kind::ClearDirtyMarker(ClearDirtyMarker { counter: self.imports.counters[line.arg()] }));
+            }
             "import" if line.value("again").is_some() => {
                 return Some(self.imports.inputs[&line.or("again", "")].clone());
             }
@@ -66,7 +72,7 @@ impl Commands {
         let import = Import {
             id: line.number("number").unwrap_or(1).unsigned_abs(),
             is_copy: !line.has("restore"),
-            mark: line.value("mark").map_or(0, |name| self.imports.counters[name]),
+            marker_counter: line.value("mark").map_or(0, |name| self.imports.counters[name]),
             kind: Some(kind),
         };
         let input = Kind::Import(import.into());

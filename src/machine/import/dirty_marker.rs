@@ -6,8 +6,8 @@
 //! its counter has changed, or if the copy is unsettled. So an entity without a marker has every change for which one
 //! was ever added.
 
-use bristlecone_proto::entity::{AddMark, Rejection, Reply, reply::Kind};
-use bristlecone_proto::record::Mark;
+use bristlecone_proto::entity::{AddDirtyMarker, Rejection, Reply, reply::Kind};
+use bristlecone_proto::record::DirtyMarker;
 
 use super::outdated;
 use crate::entity::draft::Draft;
@@ -19,32 +19,33 @@ use crate::{Step, reply};
 const RUNS_MAX: usize = 1_024;
 const COPIER_RUNS_MAX: usize = 256;
 
-/// Handles `AddMark`.
-pub(crate) fn add(mut draft: Draft<'_>, input: &AddMark) -> Step {
+/// Handles `AddDirtyMarker`.
+pub(crate) fn add(mut draft: Draft<'_>, input: &AddDirtyMarker) -> Step {
     let record = draft.record_mut();
     // The outbox's sequence never repeats a number, even after the entity has been without a record.
     let counter = record.next_send;
     record.next_send += 1;
-    let mark = record.mark.get_or_insert_with(|| Mark { floor: counter, ..Mark::default() }.into());
-    mark.counter = counter;
-    let before = mark.runs.len();
+    let marker =
+        record.dirty_marker.get_or_insert_with(|| DirtyMarker { floor: counter, ..DirtyMarker::default() }.into());
+    marker.counter = counter;
+    let before = marker.runs.len();
     // A client may send any run id, but only a UUID can name a run at the source.
-    mark.runs.extend(input.run_ids.iter().filter(|id| ids::is_uuid(id)).map(|id| (id.clone(), counter)));
-    if mark.runs.len() > before.max(if input.is_from_gateway { RUNS_MAX } else { COPIER_RUNS_MAX }) {
+    marker.runs.extend(input.run_ids.iter().filter(|id| ids::is_uuid(id)).map(|id| (id.clone(), counter)));
+    if marker.runs.len() > before.max(if input.is_from_gateway { RUNS_MAX } else { COPIER_RUNS_MAX }) {
         return draft.reject(reply::busy_workflow("too many runs of this workflow are waiting to be copied"));
     }
     draft.finish(answer(true))
 }
 
-/// Handles `ClearMark`.
+/// Handles `ClearDirtyMarker`.
 pub(crate) fn clear(mut draft: Draft<'_>, counter: u64) -> Step {
-    let Some(mut mark) = draft.record().and_then(|record| record.mark.clone()) else {
+    let Some(mut marker) = draft.record().and_then(|record| record.dirty_marker.clone()) else {
         return draft.unchanged(answer(false));
     };
     let is_unsettled = draft.entity().current().is_some_and(|run| run.head.is_unsettled);
-    let remains = mark.counter != counter || is_unsettled;
-    mark.runs.retain(|_, named_at| *named_at > counter);
-    draft.record_mut().mark = remains.then_some(mark);
+    let remains = marker.counter != counter || is_unsettled;
+    marker.runs.retain(|_, named_at| *named_at > counter);
+    draft.record_mut().dirty_marker = remains.then_some(marker);
     draft.finish(answer(remains))
 }
 
@@ -56,11 +57,11 @@ pub(super) fn admit_import(draft: &mut Draft<'_>, read: u64) -> Result<(), Rejec
     if read == 0 {
         return Ok(());
     }
-    let mark = draft.record_mut().mark.as_mut().filter(|mark| mark.floor <= read);
-    mark.ok_or_else(|| outdated("the entity has been copied since this import began"))?.floor = read;
+    let marker = draft.record_mut().dirty_marker.as_mut().filter(|marker| marker.floor <= read);
+    marker.ok_or_else(|| outdated("the entity has been copied since this import began"))?.floor = read;
     Ok(())
 }
 
-fn answer(is_marked: bool) -> Reply {
-    reply::of(Kind::IsMarked(is_marked))
+fn answer(is_dirty: bool) -> Reply {
+    reply::of(Kind::IsDirty(is_dirty))
 }
