@@ -107,14 +107,14 @@ struct State {
 /// Exports namespaces, one at a time, until the node stops.
 pub fn run(ctx: Context) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let identity = |id: &str, it: &Migration| {
+        let essence = |id: &str, it: &Migration| {
             (id.to_owned(), it.attempt, it.endpoint.clone(), it.options, it.phase() == Phase::ExportUndoing)
         };
         loop {
             let (namespace, migration) = ctx.wait_for(|view| current(view?)).await;
-            let begun = Some(identity(&namespace.id, &migration));
+            let begun = Some(essence(&namespace.id, &migration));
             let is_superseded = |view: Option<&MetaView>| {
-                (view.and_then(current).map(|(namespace, it)| identity(&namespace.id, &it)) != begun).then_some(())
+                (view.and_then(current).map(|(namespace, it)| essence(&namespace.id, &it)) != begun).then_some(())
             };
             tokio::select! {
                 biased;

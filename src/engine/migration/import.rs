@@ -9,12 +9,13 @@
 
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::import::Kind;
 use bristlecone_proto::entity::{
     AddDirtyMarker, ClearDirtyMarker, EntityId, Import, ImportProgress, ImportRun, ImportSchedule, InspectImport,
-    RunState,
+    Rejection, RunState,
 };
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
@@ -28,7 +29,8 @@ const CHUNK_BYTES: usize = 512 << 10;
 const CHUNK_EVENTS: usize = 2_048;
 /// How long one input is retried. This outlasts a failover, and the stalled staging of another sender.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Retrying one input is much cheaper than reading the run from its source again.
+const RETRY: RetryPolicy = RetryPolicy::constant("import", Duration::from_millis(100));
 
 /// An import of one run, which takes its history batch by batch.
 #[derive(Debug)]
@@ -109,17 +111,9 @@ impl Router {
 
     async fn send_import(&self, entity: &EntityId, marker_counter: u64, kind: Kind) -> Result<ImportProgress> {
         let (import, deadline) = (copy(marker_counter, kind), Instant::now() + INPUT_TIMEOUT);
-        loop {
-            match self.call(entity, import.clone(), deadline).await {
-                Err(rejection)
-                    if matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED)
-                        && Instant::now() + RETRY_PAUSE < deadline =>
-                {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                outcome => return outcome.map(|progress| *progress),
-            }
-        }
+        let is_busy = |rejection: &Rejection| matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED);
+        let send = || self.call(entity, import.clone(), deadline);
+        RETRY.begin().until(deadline).run(send, is_busy).await.map(|progress| *progress)
     }
 }
 

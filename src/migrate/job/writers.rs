@@ -145,7 +145,7 @@ impl Session<'_> {
         None
     }
 
-    /// Looks for writes that this cluster lacks for the duration of `--watch`, and then completes the migration.
+    /// Looks for writes that this cluster lacks until the watch period ends, and then completes the migration.
     pub async fn watch(&self, migration: &Migration) -> Result<()> {
         let committed = migration.changed.as_ref().map_or(0, nanos);
         let watch = duration_nanos(migration.cutover.as_ref().and_then(|cutover| cutover.watch.as_ref()));
