@@ -150,6 +150,7 @@ FIRING = {
     "crash-loop": ("NodeRestarting", cluster(outages={1: range(30, END, 4)})),
     "move-stuck": ("MoveStuck", cluster(first={"cluster_moves_stuck": 1})),
     "split-stuck": ("SplitStuck", cluster(first={"cluster_splits_stuck": 1})),
+    "job-failing": ("JobFailing", cluster(first={'leader_job_failing_seconds{name="placement"}': 400})),
     "lagging": ("ReplicaLagging", cluster(first={LAG: 5_000})),
     "flapping": ("LeaderChangesFrequent", cluster({LEADER_CHANGES: per_minute(1)})),
     "clock-behind": ("ClockOffset", cluster(first={"clock_offset_seconds": -0.3})),

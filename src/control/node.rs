@@ -265,6 +265,7 @@ impl ClusterControl {
             samples: None,
             moves: self.moves.lock().clone(),
             split_seconds: self.split_seconds(&view),
+            jobs: self.router.metadata().jobs().statuses(),
         }
     }
 

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use bristlecone_base::retry::{Retries, is_transient};
 use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
@@ -106,23 +107,44 @@ struct State {
 
 /// Exports namespaces, one at a time, until the node stops.
 pub fn run(ctx: Context) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
+    ctx.meta.jobs().clone().run(ExportJob(ctx))
+}
+
+struct ExportJob(Context);
+
+impl LeaderJob for ExportJob {
+    const JOB: Job = Job::Exports;
+
+    /// Works on one export until it ends or is superseded. The export retries its own steps.
+    async fn pass(&mut self) -> Outcome {
         let essence = |id: &str, it: &Migration| {
             (id.to_owned(), it.attempt, it.endpoint.clone(), it.options, it.phase() == Phase::ExportUndoing)
         };
-        loop {
-            let (namespace, migration) = ctx.wait_for(|view| current(view?)).await;
-            let begun = Some(essence(&namespace.id, &migration));
-            let is_superseded = |view: Option<&MetaView>| {
-                (view.and_then(current).map(|(namespace, it)| essence(&namespace.id, &it)) != begun).then_some(())
-            };
-            tokio::select! {
-                biased;
-                () = ctx.wait_for(is_superseded) => {}
-                () = ctx.export(&namespace, &migration).then(|()| sleep(RETRY.longest_pause_after(1))) => {}
-            }
+        let ctx = &self.0;
+        let Some((namespace, migration)) = current(&ctx.meta.view()) else { return Ok(()) };
+        let begun = Some(essence(&namespace.id, &migration));
+        let is_superseded =
+            |view: &MetaView| (current(view).map(|(namespace, it)| essence(&namespace.id, &it)) != begun).then_some(());
+        tokio::select! {
+            biased;
+            () = ctx.wait_for(is_superseded) => {}
+            never = ctx.record_outcomes(Self::JOB, |it| is_unfinished(it.migration_phase())) => match never {},
+            () = ctx.export(&namespace, &migration).then(|()| sleep(RETRY.longest_pause_after(1))) => {}
         }
-    })
+        let failure = ctx.meta.view().namespace_by_id(&namespace.id).and_then(|entry| {
+            let now = entry.record.migration.as_deref().filter(|now| now.phase() == Phase::ExportUndoing)?;
+            (migration.phase() != now.phase() && !now.failure.is_empty()).then(|| now.failure.clone())
+        });
+        // This is not returned, because the undo must follow without a pause.
+        if let Some(failure) = failure {
+            ctx.meta.jobs().record(Self::JOB, Err(format!("namespace {}: {failure}", namespace.name)));
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        self.0.wait_for(current).await;
+    }
 }
 
 /// Returns the export to work on. One that is pausing applications has priority.

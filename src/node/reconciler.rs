@@ -211,13 +211,13 @@ impl Pace {
         Self { view: ctx.meta.watch(), liveness: ctx.liveness.subscribe(), interval: PASS_INTERVAL }
     }
 
-    /// Waits after a pass that found nothing to do: for a change of `subject`, of the metadata or of the live members,
+    /// Waits after a pass that found nothing to do: for `wake`, for a change of the metadata or of the live members,
     /// and at most `until`.
-    async fn rest<T: Send + Sync>(&mut self, subject: &mut watch::Receiver<T>, until: Instant) {
+    async fn rest(&mut self, wake: impl Future<Output = ()>, until: Instant) {
         let earliest = Instant::now() + PASS_INTERVAL_MIN;
         tokio::select! {
             biased;
-            _ = subject.changed() => {}
+            () = wake => {}
             _ = self.view.changed() => {}
             _ = self.liveness.changed() => {}
             () = sleep_until(until) => {}

@@ -148,18 +148,16 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
     let frontend = frontend(env, base, &clients, admin.clone(), shard_context.test_clock.clone());
     let deletion =
         NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
+    let counting = WorkflowCounting::new(router.clone(), namespace_data.clone(), visibility.clone());
     let jobs = [
-        ("namespace deletion", deletion.run().boxed()),
-        ("worker deployments", deployments::job::run(frontend.clone()).boxed()),
-        ("backup", BackupJob::new(backup.clone(), clocks.clone()).run().boxed()),
+        ("namespace deletion", meta.jobs().run(deletion)),
+        ("worker deployments", deployments::job::run(frontend.clone())),
+        ("backup", BackupJob::new(backup.clone(), clocks.clone()).run()),
         ("archiver", archiver),
-        ("migrations", migrations.clone().run().boxed()),
-        ("exports", bristlecone_migrate::export::run(migrations.clone()).boxed()),
+        ("migrations", migrations.clone().run()),
+        ("exports", bristlecone_migrate::export::run(migrations.clone())),
         ("outbound calls", outbound),
-        (
-            "workflow limits",
-            WorkflowCounting::new(router.clone(), namespace_data.clone(), visibility.clone()).run().boxed(),
-        ),
+        ("workflow limits", meta.jobs().run(counting)),
     ];
     let reconciler = Arc::new(ReconcilerContext {
         me,

@@ -25,6 +25,18 @@ async fn cli_prints_tables_json_and_exit_codes() {
     for address in cluster.addresses() {
         assert!(table.contains(&address), "{table}");
     }
+    assert!(table.contains("LAST SUCCESS") && table.contains("namespace_deletion"), "{table}");
+    until("a success of every job, whichever node is asked", TIMEOUT, || async {
+        for node in 1..=3 {
+            let status: serde_json::Value =
+                serde_json::from_slice(&cluster.cli(node, &["status", "-o", "json"]).stdout)?;
+            let is_ok = |job: &serde_json::Value| job["state"] == "ok" && job["last_success_seconds"].is_u64();
+            let jobs = status["jobs"].as_array();
+            anyhow::ensure!(jobs.is_some_and(|jobs| jobs.len() == 7 && jobs.iter().all(is_ok)), "{}", status["jobs"]);
+        }
+        Ok(())
+    })
+    .await;
     let status = json(&wait_cli_success(&cluster, 2, &["status", "-o", "json"]).await, 0);
     assert_eq!(status["healthy"], true);
     let version = Command::new(server_binary()).args(["version", "-o", "json"]).output().expect("run the binary");

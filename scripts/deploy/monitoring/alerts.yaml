@@ -159,6 +159,17 @@ groups:
           summary: "{{ $value }} splits of shards do not finish."
           runbook_url: docs/operate/runbook.md#bristleconesplitstuck
 
+      # Backups, migrations and exports have alerts of their own.
+      - alert: BristleconeJobFailing
+        expr: |
+          max by (job, name) (
+            leader_job_failing_seconds{job=~".*bristlecone.*", name!~"backup|migrations|exports"}) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The background job {{ $labels.name }} keeps failing."
+          runbook_url: docs/operate/runbook.md#bristleconejobfailing
+
       # A rolling restart moves leaders more often the larger the cluster is, so no threshold can exclude it.
       - alert: BristleconeLeaderChangesFrequent
         expr: |

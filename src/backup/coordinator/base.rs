@@ -5,10 +5,9 @@ use bristlecone_machine::time::timestamp;
 use bristlecone_proto::backup::{Base, BaseProgress, CopyChunk, GroupBase, Reply, State, call};
 use futures::StreamExt;
 use futures::stream;
-use tokio::time::sleep;
 
 use super::catalog::Catalog;
-use super::{Attempt, RETRY_PAUSE, Session, Step};
+use super::{Attempt, RETRY, Session, Step};
 
 /// The groups that are copied at once. Each node also limits its own uploads.
 const CONCURRENT_GROUPS: usize = 16;
@@ -28,8 +27,9 @@ impl Session<'_> {
 
     async fn upload_base(&self, upload: &BaseProgress) {
         // A node may have joined since the destination was checked, and would leave its chunks where no one finds them.
+        let mut retries = RETRY.begin();
         while !self.note(Step::Base, self.check_members().await) {
-            sleep(RETRY_PAUSE).await;
+            retries.pause().await;
         }
         let groups: Vec<u64> = upload.groups.keys().copied().collect();
         stream::iter(groups).for_each_concurrent(CONCURRENT_GROUPS, |group| self.copy_group(&upload.id, group)).await;

@@ -30,21 +30,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::node_health::Clocks;
+use bristlecone_base::retry::RetryPolicy;
+use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{Failure, Reply, State, Target, call};
 use bristlecone_storage::runtime::UnixNanos;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use self::access::Uploaders;
 use self::catalog::Catalog;
 use crate::Repository;
 use crate::agent::BackupAgent;
 
-/// The pause before a failed step is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The pauses before a failed step is repeated.
+const RETRY: RetryPolicy = Job::Backup.retry_policy();
 /// Timeout for one upload, including its wait for other uploads of the same node.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -55,52 +57,51 @@ pub struct BackupJob {
     clocks: Arc<Clocks>,
 }
 
+impl LeaderJob for BackupJob {
+    const JOB: Job = Job::Backup;
+
+    async fn pass(&mut self) -> Outcome {
+        if self.agent.context().meta.view().backup.target.is_none() {
+            return Ok(());
+        }
+        let outcome = self.coordinate().await;
+        self.reset();
+        outcome
+    }
+
+    async fn wait(&mut self) {
+        let mut view = self.agent.context().meta.watch();
+        if view.wait_for(|view| view.backup.target.is_some()).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    fn reset(&mut self) {
+        upkeep::withdraw_status(&self.agent);
+    }
+}
+
 impl BackupJob {
     /// Creates the job. It takes and prunes restore points only while `clocks` trusts this node's clock.
     pub fn new(agent: Arc<BackupAgent>, clocks: Arc<Clocks>) -> Self {
         Self { agent, clocks }
     }
 
-    /// Returns this node's agent.
-    pub fn agent(&self) -> Arc<BackupAgent> {
-        Arc::clone(&self.agent)
-    }
-
-    /// Runs until the node stops. The job is idle unless this node leads the meta group and a destination is set.
+    /// Runs until the node stops. The job is idle unless a destination is set.
     pub fn run(self) -> BoxFuture<'static, ()> {
+        let agent = Arc::clone(&self.agent);
+        let coordinator = agent.context().meta.jobs().run(self);
         Box::pin(async move {
-            tokio::join!(Arc::clone(&self.agent).keep_unshipped_entries(), self.coordinate_while_leading());
+            tokio::join!(agent.keep_unshipped_entries(), coordinator);
         })
     }
 
-    async fn coordinate_while_leading(&self) {
+    /// Coordinates backups until their target changes. Fails if the progress cannot be saved.
+    async fn coordinate(&self) -> Outcome {
         let meta = &self.agent.context().meta;
-        let (mut view, mut leadership) = (meta.watch(), meta.group().leadership());
-        loop {
-            let is_open = view.wait_for(|view| view.backup.target.is_some()).await.is_ok()
-                && leadership.wait_for(|leadership| leadership.is_local).await.is_ok();
-            if !is_open {
-                return std::future::pending().await;
-            }
-            let led = *leadership.borrow();
-            tokio::select! {
-                biased;
-                () = async { drop(leadership.wait_for(|leadership| *leadership != led).await) } => {}
-                () = self.coordinate() => {}
-            }
-            upkeep::withdraw_status(&self.agent);
-            sleep(RETRY_PAUSE).await;
-        }
-    }
-
-    /// Coordinates backups until their target changes, or the progress cannot be saved.
-    async fn coordinate(&self) {
-        let meta = &self.agent.context().meta;
-        if meta.catch_up().await.is_err() {
-            return;
-        }
+        meta.catch_up().await.map_err(|rejection| rejection.message)?;
         let state = Arc::clone(&meta.view().backup);
-        let Some(target) = state.target.clone() else { return };
+        let Some(target) = state.target.clone() else { return Ok(()) };
         let session = Session {
             agent: &self.agent,
             clocks: &self.clocks,
@@ -114,7 +115,7 @@ impl BackupJob {
         tokio::select! {
             biased;
             () = session.until_state(is_replaced) => {}
-            () = session.save_progress(state.revision) => {}
+            reason = session.save_progress(state.revision) => return Err(reason),
             () = session.take_cuts() => {}
             () = session.ship_log() => {}
             () = session.upload_bases() => {}
@@ -123,6 +124,7 @@ impl BackupJob {
             () = session.follow_key() => {}
             () = session.publish_status() => {}
         }
+        Ok(())
     }
 }
 
@@ -193,13 +195,21 @@ impl Session<'_> {
 
     /// Records the outcome of a step for the status, and returns whether it succeeded.
     fn note(&self, step: Step, outcome: Attempt) -> bool {
+        let is_ok = outcome.is_ok();
+        self.update_failures(step, outcome);
+        let first = self.failures.lock().values().next().map(|it| format!("{}: {}", it.step, it.reason));
+        self.agent.context().meta.jobs().record(Job::Backup, first.map_or(Ok(()), Err));
+        is_ok
+    }
+
+    fn update_failures(&self, step: Step, outcome: Attempt) {
         let (label, description) = step.names();
         let mut failures = self.failures.lock();
         let Err(reason) = outcome else {
             if let Some(since) = failures.remove(&step).and_then(|failure| failure.since) {
                 tracing::info!(step = label, failed_ms = (self.now() - nanos(&since)) / 1_000_000, "backup resumed");
             }
-            return true;
+            return;
         };
         metrics::counter!("backup_failures", "step" => label).increment(1);
         let failure = failures.entry(step).or_insert_with(|| {
@@ -207,13 +217,12 @@ impl Session<'_> {
             Failure { step: description.to_string(), reason: String::new(), since: Some(timestamp(self.now())) }
         });
         failure.reason = reason;
-        false
     }
 
     /// Records the outcome of an upload. After a failure, it pauses and looks for new leaders.
     async fn note_upload(&self, step: Step, outcome: Attempt) {
         if !self.note(step, outcome) {
-            sleep(RETRY_PAUSE).await;
+            RETRY.begin().pause().await;
             drop(self.survey(false).await);
         }
     }

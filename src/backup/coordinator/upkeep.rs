@@ -19,14 +19,14 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Session<'_> {
-    /// Returns once a save fails, because the catalog may then differ from the metadata.
-    pub(super) async fn save_progress(&self, mut revision: u64) {
+    /// Returns the error once a save fails, because the catalog may then differ from the metadata.
+    pub(super) async fn save_progress(&self, mut revision: u64) -> String {
         loop {
             self.until(Catalog::is_dirty).await;
             let mut save = SaveProgress::default();
             self.update(|catalog| save = catalog.take_unsaved(revision));
             if let Err(reason) = self.change(change::Kind::SaveProgress(save)).await {
-                return tracing::info!(reason, "backup progress not saved; continuing from the last save");
+                return format!("cannot save the progress: {reason}");
             }
             revision += 1;
             sleep(SAVE_INTERVAL).await;

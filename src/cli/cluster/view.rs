@@ -18,6 +18,9 @@ pub(super) fn render(view: &ClusterView) -> String {
     if omitted > 0 {
         text += &format!("and {omitted} more shards; see `bristlecone shard list`\n");
     }
+    if !view.jobs.is_empty() {
+        text += &format!("\n{}\n", job_table(view));
+    }
     for (group, change) in view.changes() {
         text += &format!("\nshard {group}: {change}");
     }
@@ -103,6 +106,18 @@ fn group_table(view: &ClusterView) -> Table {
             list(&group.learners),
             group.behind().map_or_else(|| "-".to_string(), |entries| entries.to_string()),
         ]);
+    }
+    rows
+}
+
+/// Returns a row for each background job of the metadata leader.
+fn job_table(view: &ClusterView) -> Table {
+    let mut rows = table(&["JOB", "STATE", "LAST SUCCESS", "LAST ERROR"]);
+    let ago = |seconds| format!("{} ago", period(seconds));
+    for job in &view.jobs {
+        let success = job.last_success_seconds.map(ago);
+        let error = job.last_error_seconds.map(|seconds| format!("{}: {}", ago(seconds), job.last_error));
+        rows.add_row([job.name, job.state, success.as_deref().unwrap_or("-"), error.as_deref().unwrap_or("-")]);
     }
     rows
 }

@@ -17,6 +17,7 @@ const SHOWN: &[&str] = &[
     "bristlecone.diagnostics.v1.Setting.value",
     "bristlecone.diagnostics.v1.SyncProbe.error",
     "bristlecone.node.v1.ArchiveBacklog.namespace",
+    "bristlecone.node.v1.JobStatus.name",
     "bristlecone.node.v1.NodeStatus.api_address",
     "bristlecone.node.v1.NodeStatus.internal_address",
     "bristlecone.node.v1.NodeStatus.name",

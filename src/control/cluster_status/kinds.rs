@@ -109,6 +109,9 @@ kinds! {
     MIGRATION: "migration", Warning, None,
         "Remove the blocker, or abort the migration. If a client wrote to Temporal after the cutover, point it at \
          this cluster and repeat its calls. See docs/operate/migration.md.";
+    JOB_FAILING: "job-failing", Warning, None,
+        "Fix the cluster's other problems first, because a job needs the shards. Then follow the job's error. The job \
+         continues by itself. See docs/operate/health.md.";
     RECENT_REPAIRS: "recent-repairs", Warning, None,
         "Check the node's disk and memory, and replace the node if it needs another repair.";
     WORKFLOWS_QUARANTINED: "workflows-quarantined", Warning, None,

@@ -6,6 +6,7 @@
 mod archival;
 mod checks;
 pub mod example;
+mod jobs;
 mod kinds;
 mod moves;
 mod splits;
@@ -20,6 +21,7 @@ use bristlecone_proto::admin::problem::Severity;
 use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 
 pub use checks::{REMOVABLE_AFTER, silence};
+pub use jobs::JobView;
 pub use moves::MoveView;
 pub use splits::{SPLIT_SECONDS_MAX, SplitView};
 pub use summary::summarize;

@@ -66,6 +66,8 @@ pub struct ClusterView {
     pub moves: Vec<super::MoveView>,
     /// The splits that are in progress.
     pub splits: Vec<super::SplitView>,
+    /// The background jobs of the meta group's leader.
+    pub jobs: Vec<super::JobView>,
 }
 
 /// The restore point that the cluster was created from.
@@ -220,6 +222,7 @@ impl ClusterView {
         let nodes: Vec<_> = status.members.iter().map(|member| NodeView::new(member, status, &groups)).collect();
         let cluster = status.cluster.clone().unwrap_or_default();
         let settings = cluster.placement.unwrap_or_default();
+        let held = status.cluster.as_ref().and_then(HoldKind::of).is_some();
         let mut view = Self {
             cluster_id: cluster.cluster_id,
             name: cluster.name,
@@ -235,7 +238,7 @@ impl ClusterView {
             frozen: settings.is_frozen,
             preferred_region: settings.preferred_region,
             quarantined_workflows: groups.iter().map(|group| group.quarantined_workflows).sum(),
-            held: status.cluster.as_ref().and_then(HoldKind::of).is_some(),
+            held,
             restored_from: cluster.restore.map(|restore| RestoreView {
                 cluster_id: restore.source_cluster_id,
                 point: restore.point_id,
@@ -247,6 +250,7 @@ impl ClusterView {
             archival_warnings: super::archival::warnings(status),
             moves: super::moves::in_progress(status, &groups),
             splits: splits::in_progress(status),
+            jobs: super::jobs::all(status, &groups, held),
             nodes,
             groups,
         };

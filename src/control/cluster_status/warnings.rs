@@ -28,6 +28,7 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
     found.extend(backup.map(|warning| kinds::BACKUP.found(warning).command("backup status")));
     let migrations = status.migration_warnings.iter().cloned();
     found.extend(migrations.map(|warning| kinds::MIGRATION.found(warning).command("migrate status")));
+    found.extend(view.jobs.iter().filter_map(super::jobs::warning));
     found.extend(unfinished_upgrade(view, status));
     found.extend(ignored_entries(view, status));
     found.extend(super::survival::warnings(view));

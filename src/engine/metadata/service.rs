@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use super::decide::decide;
 use super::deletions::Deletions;
 use super::forwarded::Forwarded;
+use super::jobs::Jobs;
 use super::view::MetaView;
 
 /// The meta group's id in every cluster.
@@ -106,6 +107,7 @@ pub struct Meta {
     lost_quorums: LostQuorums,
     deletions: Deletions,
     forwarded: Forwarded,
+    jobs: Jobs,
 }
 
 /// Lets concurrent callers share read barriers, so that a node has at most one in flight.
@@ -151,10 +153,11 @@ impl Meta {
     ) -> (Self, MetaActor) {
         let (sender, mailbox) = mpsc::channel(WAITING_MAX);
         let deletions = Deletions::new(view.clone());
+        let jobs = Jobs::new(view.clone(), group.leadership(), Arc::clone(&clock));
         let actor =
             MetaActor { group: group.clone(), view: view.clone(), clock, mailbox, deletions: deletions.clone() };
         let (barriers, lost_quorums, forwarded) = (Arc::default(), LostQuorums::default(), Forwarded::new());
-        (Self { me, view, group, peers, mailbox: sender, barriers, lost_quorums, deletions, forwarded }, actor)
+        (Self { me, view, group, peers, mailbox: sender, barriers, lost_quorums, deletions, forwarded, jobs }, actor)
     }
 
     /// Returns this node's current view, which may be stale; see [`Meta::catch_up`].
@@ -175,6 +178,11 @@ impl Meta {
     /// Returns the calls that this node forwards to Temporal.
     pub fn forwarded(&self) -> &Forwarded {
         &self.forwarded
+    }
+
+    /// Returns the runner of the leader's background jobs.
+    pub fn jobs(&self) -> &Jobs {
+        &self.jobs
     }
 
     /// Returns the groups, shards included, that have lost their quorum.

@@ -20,10 +20,13 @@ mod verify;
 mod writers;
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::retry::RetryPolicy;
+use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::metadata::{Meta, MetaView};
 use bristlecone_engine::migration::MigrationScanner;
 use bristlecone_engine::routing::{HistoryClient, NamespaceData, Router, VisibilityClient};
@@ -89,29 +92,46 @@ struct Assignment {
     is_importing: bool,
 }
 
+/// The job that serves the migrations from Temporal.
+struct MigrationJob(Context);
+
+impl LeaderJob for MigrationJob {
+    const JOB: Job = Job::Migrations;
+
+    /// Serves migrations until none has work left. Each session retries its own steps.
+    async fn pass(&mut self) -> Outcome {
+        let (ctx, memory) = (&self.0, Semaphore::new(HISTORY_KIB_MAX as usize));
+        let (mut sessions, mut served) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut recording = pin!(ctx.record_outcomes(Self::JOB, |namespace| assignment(namespace).is_some()));
+        while !sessions.is_empty() || has_work(&ctx.meta.view()) {
+            let find_work = |view: &MetaView| {
+                let mut unserved = view.namespaces().filter(|entry| !served.contains(&entry.record.id));
+                unserved.find_map(|entry| assignment(&entry.record).map(|it| (entry.record.clone(), it)))
+            };
+            tokio::select! {
+                biased;
+                Some(id) = sessions.next() => {
+                    served.remove(&id);
+                }
+                (namespace, assignment) = ctx.wait_for(find_work) => {
+                    served.insert(namespace.id.clone());
+                    sessions.push(ctx.serve(namespace, assignment, &memory));
+                }
+                never = &mut recording => match never {},
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        self.0.wait_for(|view| has_work(view).then_some(())).await;
+    }
+}
+
 impl Context {
     /// Runs the job until the node stops.
     pub fn run(self) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let memory = Semaphore::new(HISTORY_KIB_MAX as usize);
-            let (mut sessions, mut served) = (FuturesUnordered::new(), BTreeSet::new());
-            loop {
-                let find_work = |view: Option<&MetaView>| {
-                    let mut unserved = view?.namespaces().filter(|entry| !served.contains(&entry.record.id));
-                    unserved.find_map(|entry| assignment(&entry.record).map(|it| (entry.record.clone(), it)))
-                };
-                tokio::select! {
-                    biased;
-                    Some(id) = sessions.next() => {
-                        served.remove(&id);
-                    }
-                    (namespace, assignment) = self.wait_for(find_work) => {
-                        served.insert(namespace.id.clone());
-                        sessions.push(self.serve(namespace, assignment, &memory));
-                    }
-                }
-            }
-        })
+        self.meta.jobs().clone().run(MigrationJob(self))
     }
 
     /// Checks that the job would act on a request.
@@ -130,8 +150,8 @@ impl Context {
     /// Works on a namespace for as long as this node has that assignment. Returns the namespace's id.
     async fn serve(&self, namespace: Namespace, assigned: Assignment, memory: &Semaphore) -> String {
         let session = Session::new(self, &namespace, assigned.clone(), memory);
-        let has_changed = |view: Option<&MetaView>| {
-            let current = view.and_then(|view| assignment(&view.namespace_by_id(&namespace.id)?.record));
+        let has_changed = |view: &MetaView| {
+            let current = view.namespace_by_id(&namespace.id).and_then(|entry| assignment(&entry.record));
             (current.as_ref() != Some(&assigned)).then_some(())
         };
         tokio::select! {
@@ -143,25 +163,38 @@ impl Context {
         namespace.id.clone()
     }
 
-    /// Waits until `find` returns something. It gets the metadata while this node leads a cluster that is not held,
-    /// and `None` otherwise.
-    pub(crate) async fn wait_for<T>(&self, find: impl Fn(Option<&MetaView>) -> Option<T>) -> T {
-        let (mut views, mut leadership) = (self.meta.watch(), self.meta.group().leadership());
+    /// Passes the progress that the selected namespaces report on to the job runner, at each change of the metadata.
+    pub(crate) async fn record_outcomes(&self, job: Job, is_selected: fn(&Namespace) -> bool) -> Infallible {
+        let error_of = |namespace: &Namespace| {
+            let error = &namespace.migration.as_ref()?.progress.as_ref()?.error;
+            (!error.is_empty()).then(|| format!("namespace {}: {error}", namespace.name))
+        };
+        let record = |view: &MetaView| {
+            let mut selected = view.namespaces().map(|entry| &entry.record).filter(|record| is_selected(record));
+            self.meta.jobs().record(job, selected.find_map(error_of).map_or(Ok(()), Err));
+            None
+        };
+        self.wait_for(record).await
+    }
+
+    /// Waits until `find` returns something for the metadata.
+    pub(crate) async fn wait_for<T>(&self, find: impl Fn(&MetaView) -> Option<T>) -> T {
+        let mut views = self.meta.watch();
         loop {
             let view = views.borrow_and_update().clone();
-            let leads = leadership.borrow_and_update().is_local;
-            if let Some(found) = find(Some(&*view).filter(|view| leads && !view.is_held())) {
+            if let Some(found) = find(&view) {
                 return found;
             }
-            tokio::select! {
-                biased;
-                Ok(()) = views.changed() => {}
-                Ok(()) = leadership.changed() => {}
+            if views.changed().await.is_err() {
                 // The node is stopping.
-                else => std::future::pending().await,
+                std::future::pending::<()>().await;
             }
         }
     }
+}
+
+fn has_work(view: &MetaView) -> bool {
+    view.namespaces().any(|entry| assignment(&entry.record).is_some())
 }
 
 /// Returns the metadata leader's work on a namespace, if it has any.

@@ -19,16 +19,17 @@ use std::time::Duration;
 
 use bristlecone_base::node_health::Clocks;
 use bristlecone_engine::metadata::Meta;
+use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::routing::{NamespaceData, Result, Router};
 use bristlecone_machine::time::{duration_nanos, nanos};
-use bristlecone_proto::entity::{EntityId, PurgeEntity};
+use bristlecone_proto::entity::{EntityId, PurgeEntity, Rejection};
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::{meta_call, remains};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
-use bristlecone_storage::runtime::{Clock, interval};
+use bristlecone_storage::runtime::{Clock, tick};
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
@@ -48,6 +49,46 @@ pub struct NamespaceDeletion {
     data: Arc<NamespaceData>,
     clock: Arc<dyn Clock>,
     clocks: Arc<Clocks>,
+    /// The ids of the namespaces whose shards are fenced.
+    fenced: BTreeSet<String>,
+    /// When each namespace, by id, was first seen without runs.
+    without_runs: BTreeMap<String, Instant>,
+}
+
+impl LeaderJob for NamespaceDeletion {
+    const JOB: Job = Job::NamespaceDeletion;
+
+    async fn pass(&mut self) -> Outcome {
+        let view = self.meta.view();
+        let deleted: Vec<record::Namespace> =
+            view.namespaces().filter(|entry| is_deleted(&entry.record)).map(|entry| entry.record.clone()).collect();
+        self.without_runs.retain(|id, _| deleted.iter().any(|namespace| namespace.id == *id));
+        self.fenced.retain(|id| deleted.iter().any(|namespace| namespace.id == *id));
+        let mut outcome = Ok(());
+        for namespace in &deleted {
+            let describe = |rejection: Rejection| format!("namespace {}: {}", namespace.name, rejection.message);
+            if namespace.former.is_some() {
+                outcome = outcome.and(self.close_undelete_window(namespace.clone()).await.map_err(describe));
+                continue;
+            }
+            if !self.fenced.contains(&namespace.id) {
+                // A failure postpones the other namespaces too, because they need the same shards.
+                self.data.fence_shards(&namespace.id, call_deadline()).await.map_err(describe)?;
+                self.fenced.insert(namespace.id.clone());
+            }
+            outcome = outcome.and(self.delete_pages(namespace).await.map_err(describe));
+        }
+        outcome
+    }
+
+    async fn wait(&mut self) {
+        tick(PASS_INTERVAL).await;
+    }
+
+    fn reset(&mut self) {
+        self.fenced.clear();
+        self.without_runs.clear();
+    }
 }
 
 impl NamespaceDeletion {
@@ -60,75 +101,38 @@ impl NamespaceDeletion {
         clock: Arc<dyn Clock>,
         clocks: Arc<Clocks>,
     ) -> Self {
-        Self { meta, router, data, clock, clocks }
-    }
-
-    /// Runs until the node stops. The job is idle unless this node leads the metadata group, and while the cluster
-    /// is held.
-    pub async fn run(self) {
-        let mut ticker = interval(PASS_INTERVAL);
-        // When each namespace, by id, was first seen without runs.
-        let mut without_runs: BTreeMap<String, Instant> = BTreeMap::new();
-        let mut fenced: BTreeSet<String> = BTreeSet::new();
-        loop {
-            ticker.tick().await;
-            if !self.meta.group().leadership().borrow().is_local || self.meta.view().is_held() {
-                without_runs.clear();
-                continue;
-            }
-            let view = self.meta.view();
-            let deleted: Vec<record::Namespace> =
-                view.namespaces().filter(|entry| is_deleted(&entry.record)).map(|entry| entry.record.clone()).collect();
-            without_runs.retain(|id, _| deleted.iter().any(|namespace| namespace.id == *id));
-            fenced.retain(|id| deleted.iter().any(|namespace| namespace.id == *id));
-            for namespace in deleted {
-                if namespace.former.is_some() {
-                    self.close_undelete_window(namespace).await;
-                    continue;
-                }
-                if !fenced.contains(&namespace.id) {
-                    if let Err(rejection) = self.data.fence_shards(&namespace.id, call_deadline()).await {
-                        let reason = rejection.message;
-                        tracing::info!(namespace = namespace.name, reason, "namespace removal postponed");
-                        // Postpone the other namespaces too, because they need the same shards.
-                        break;
-                    }
-                    fenced.insert(namespace.id.clone());
-                }
-                while let Ok(true) = self.delete_page(&namespace, &mut without_runs).await {}
-            }
-        }
+        Self { meta, router, data, clock, clocks, fenced: BTreeSet::new(), without_runs: BTreeMap::new() }
     }
 
     /// Makes a deletion final once its delay has passed. The write is rejected if the namespace has changed meanwhile.
-    async fn close_undelete_window(&self, namespace: record::Namespace) {
+    async fn close_undelete_window(&self, namespace: record::Namespace) -> Result<()> {
         let deleted = namespace.deleted.as_ref().map_or(0, nanos);
         let until = deleted.saturating_add(duration_nanos(namespace.delete_delay.as_ref()));
         if self.clock.wall() < until || !self.clocks.is_trusted() {
-            return;
+            return Ok(());
         }
         let finalize = meta_call::Kind::PutNamespace(record::Namespace { former: None, ..namespace });
-        if let Err(rejection) = self.meta.call(finalize, call_deadline()).await {
-            tracing::info!(reason = rejection.message, "failed to finalize a namespace deletion; will retry");
-        }
+        self.meta.call(finalize, call_deadline()).await.map(drop)
+    }
+
+    /// Deletes as much of a namespace's data as is possible now.
+    async fn delete_pages(&mut self, namespace: &record::Namespace) -> Result<()> {
+        while self.delete_page(namespace).await? {}
+        Ok(())
     }
 
     /// Deletes one page of a namespace's data. Returns whether to continue with the next page immediately.
-    async fn delete_page(
-        &self,
-        namespace: &record::Namespace,
-        without_runs: &mut BTreeMap<String, Instant>,
-    ) -> Result<bool> {
+    async fn delete_page(&mut self, namespace: &record::Namespace) -> Result<bool> {
         let left = self.data.remains(&namespace.id, PAGE_SIZE, call_deadline()).await?;
         let (runs, entities): (Vec<_>, Vec<_>) = left.items.into_iter().partition(|item| !item.run_id.is_empty());
         if !runs.is_empty() {
-            without_runs.remove(&namespace.id);
-            return Ok(self.remove(namespace, runs).await > 0);
+            self.without_runs.remove(&namespace.id);
+            return self.remove(namespace, runs).await;
         }
-        let since = *without_runs.entry(namespace.id.clone()).or_insert_with(Instant::now);
+        let since = *self.without_runs.entry(namespace.id.clone()).or_insert_with(Instant::now);
         if left.row_count > 0 {
             if !left.has_outbox_rows || since.elapsed() > OUTBOX_GRACE {
-                return Ok(self.remove(namespace, entities).await > 0);
+                return self.remove(namespace, entities).await;
             }
             return Ok(false);
         }
@@ -139,8 +143,8 @@ impl NamespaceDeletion {
         Ok(false)
     }
 
-    /// Deletes runs and purges entities. Returns how many were removed.
-    async fn remove(&self, namespace: &record::Namespace, items: Vec<remains::Item>) -> usize {
+    /// Deletes runs and purges entities. Returns whether any was removed, and fails only if all removals fail.
+    async fn remove(&self, namespace: &record::Namespace, items: Vec<remains::Item>) -> Result<bool> {
         let removals = items.into_iter().map(|remains::Item { encoded_id, run_id }| async move {
             let entity = EntityId {
                 namespace_id: namespace.id.clone(),
@@ -160,10 +164,11 @@ impl NamespaceDeletion {
                 let reason = &rejection.message;
                 tracing::info!(entity = entity.encoded_id, reason, "failed to remove an entity; will retry");
             }
-            removed.is_ok()
+            removed.map(|_| true)
         });
         let results = stream::iter(removals).buffer_unordered(CONCURRENT_REMOVALS);
-        results.filter(|removed| std::future::ready(*removed)).count().await
+        let results: Vec<Result<bool>> = results.collect().await;
+        results.into_iter().reduce(Result::or).unwrap_or(Ok(false))
     }
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bristlecone_engine::matching::{LimitedQueue, RUNNING_MAX};
 use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::routing::{NamespaceData, Result, Router, VisibilityClient};
 use bristlecone_machine::admission::{self, ALL_TYPES};
 use bristlecone_machine::reply::{self, code};
@@ -19,12 +20,10 @@ use bristlecone_proto::node::{ChangeConcurrencyLimit, meta_call};
 use bristlecone_proto::record::Visibility;
 use bristlecone_query::{Check, Filter, Value};
 use bristlecone_storage::planted;
-use bristlecone_storage::runtime::interval;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How often the job looks for work that no change of the metadata announces, and retries after an error.
-const PASS_INTERVAL: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_SIZE: u32 = 1_000;
 const CONCURRENT_CALLS: usize = 64;
@@ -35,11 +34,14 @@ pub struct WorkflowCounting {
     router: Router,
     data: Arc<NamespaceData>,
     visibility: Arc<VisibilityClient>,
+    view: watch::Receiver<Arc<MetaView>>,
+    unfinished: BTreeMap<Limit, Progress>,
 }
 
 /// One version of a limit that is counting.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Limit {
+    namespace: String,
     namespace_id: String,
     workflow_type: String,
     version: u64,
@@ -52,45 +54,48 @@ struct Progress {
     permits: u32,
 }
 
-impl WorkflowCounting {
-    /// Creates the job.
-    pub fn new(router: Router, data: Arc<NamespaceData>, visibility: Arc<VisibilityClient>) -> Self {
-        Self { router, data, visibility }
-    }
+impl LeaderJob for WorkflowCounting {
+    const JOB: Job = Job::WorkflowLimits;
 
-    /// Runs until the node stops. The job is idle unless this node leads the metadata group, and while the cluster is
-    /// held.
-    pub async fn run(self) {
-        let (mut ticker, mut changes) = (interval(PASS_INTERVAL), self.router.metadata().watch());
-        let mut unfinished: BTreeMap<Limit, Progress> = BTreeMap::new();
+    /// Counts until every limit is finished or has failed.
+    async fn pass(&mut self) -> Outcome {
         loop {
-            let view = changes.borrow_and_update().clone();
-            let is_active = self.router.metadata().group().leadership().borrow().is_local && !view.is_held();
-            let (mut known, mut has_more) = (std::mem::take(&mut unfinished), false);
-            for limit in if is_active { counting(&view) } else { Vec::new() } {
+            let limits = counting(&self.view.borrow_and_update());
+            let (mut known, mut has_more, mut outcome) = (std::mem::take(&mut self.unfinished), false, Ok(()));
+            for limit in limits {
                 let mut progress = known.remove(&limit).unwrap_or_default();
                 match self.count_page(&limit, &mut progress).await {
                     Ok(is_finished) => has_more |= !is_finished,
-                    Err(rejection) => {
-                        let (namespace_id, reason) = (&limit.namespace_id, rejection.message);
-                        tracing::info!(namespace_id, reason, "failed to count runs for a workflow limit; will retry");
-                    }
+                    Err(rejection) => outcome = Err(format!("namespace {}: {}", limit.namespace, rejection.message)),
                 }
-                unfinished.insert(limit, progress);
+                self.unfinished.insert(limit, progress);
             }
             if !has_more {
-                tokio::select! {
-                    biased;
-                    Ok(()) = changes.changed() => {}
-                    _ = ticker.tick() => {}
-                }
+                return outcome;
             }
         }
     }
 
+    async fn wait(&mut self) {
+        if self.view.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    fn reset(&mut self) {
+        self.unfinished.clear();
+    }
+}
+
+impl WorkflowCounting {
+    /// Creates the job.
+    pub fn new(router: Router, data: Arc<NamespaceData>, visibility: Arc<VisibilityClient>) -> Self {
+        Self { view: router.metadata().watch(), router, data, visibility, unfinished: BTreeMap::new() }
+    }
+
     /// Counts the next page of runs. Returns whether that has finished the count.
     async fn count_page(&self, limit: &Limit, progress: &mut Progress) -> Result<bool> {
-        let Limit { namespace_id, workflow_type, version } = limit;
+        let Limit { namespace_id, workflow_type, version, .. } = limit;
         if progress.after.is_empty() {
             self.data.fence_shards(namespace_id, call_deadline()).await?;
         }
@@ -130,12 +135,17 @@ impl WorkflowCounting {
 fn counting(view: &MetaView) -> Vec<Limit> {
     let mut limits = Vec::new();
     for (namespace_id, _, record) in view.concurrency_limits().iter() {
+        let Some(entry) = view.namespace_by_id(namespace_id).filter(|entry| !entry.is_deleted()) else { continue };
         for (workflow_type, limit) in record.workflow_types.iter().filter(|(_, limit)| limit.is_counting) {
-            let (namespace_id, workflow_type) = (namespace_id.clone(), workflow_type.clone());
-            limits.push(Limit { namespace_id, workflow_type, version: limit.version });
+            let (namespace, namespace_id) = (entry.record.name.clone(), namespace_id.clone());
+            limits.push(Limit {
+                namespace,
+                namespace_id,
+                workflow_type: workflow_type.clone(),
+                version: limit.version,
+            });
         }
     }
-    limits.retain(|limit| view.namespace_by_id(&limit.namespace_id).is_some_and(|entry| !entry.is_deleted()));
     limits
 }
 

@@ -32,6 +32,7 @@ impl ReplicationGauges {
         self.publish_peers(ctx, view);
         publish_health(ctx, status, view);
         publish_moves(status);
+        publish_jobs(status);
     }
 
     fn publish_peers(&mut self, ctx: &ReconcilerContext, view: &MetaView) {
@@ -55,6 +56,16 @@ fn publish_moves(status: &StatusReply) {
     gauge!("cluster_moves_remaining_bytes").set(remaining as f64);
     let stuck_splits = status.split_seconds.values().filter(|seconds| **seconds >= SPLIT_SECONDS_MAX);
     gauge!("cluster_splits_stuck").set(stuck_splits.count() as f64);
+}
+
+fn publish_jobs(status: &StatusReply) {
+    for job in &status.jobs {
+        let labels = [("name", job.name.clone())];
+        let [success, error] = [job.last_success_time, job.last_error_time].map(Option::unwrap_or_default);
+        gauge!("leader_job_last_success_timestamp_seconds", &labels).set(success.seconds as f64);
+        gauge!("leader_job_last_error_timestamp_seconds", &labels).set(error.seconds as f64);
+        gauge!("leader_job_failing_seconds", &labels).set(job.failing_seconds.unwrap_or(0) as f64);
+    }
 }
 
 fn publish_health(ctx: &ReconcilerContext, status: &StatusReply, view: &MetaView) {

@@ -79,7 +79,7 @@ async fn lead(ctx: &ReconcilerContext, group: &Group) {
         match reconcile(ctx, group, &mut since).await {
             Ok(Pass::Changed) => pace.wait(true).await,
             Ok(Pass::Waiting) => pace.wait(false).await,
-            Ok(Pass::Settled) => pace.rest(&mut leadership, next_tick(REST_MAX)).await,
+            Ok(Pass::Settled) => pace.rest(async { drop(leadership.changed().await) }, next_tick(REST_MAX)).await,
             Err(error) => {
                 tracing::info!(group = group.id(), %error, "group reconciliation failed; will retry");
                 tokio::time::sleep(PASS_INTERVAL).await;

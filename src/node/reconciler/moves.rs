@@ -10,13 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_control::node::Reports;
+use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::metadata::placement::{self, Changes, Observed};
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
+use bristlecone_engine::routing::Result;
 use bristlecone_proto::node::{MoveStatus, meta_call};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::{Move, Shard};
-use bristlecone_storage::runtime::next_tick;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use metrics::counter;
 use tokio::time::Instant;
 
@@ -32,22 +34,54 @@ const RESTARTS_MAX: u32 = 2;
 /// How long the balancing of other shards waits for a split.
 const SPLIT_TIME_MAX: Duration = Duration::from_secs(15);
 
-pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
-    let (mut pace, mut planner, mut leadership) = (Pace::new(&ctx), Planner::default(), ctx.meta.group().leadership());
-    loop {
-        let is_leader = leadership.borrow_and_update().is_local;
-        let leads = is_leader && !ctx.meta.lost_quorums().contains(META_GROUP);
-        if !leads {
-            // A voter that keeps crashing may take the quorum with it each time.
-            planner = Planner { silences: Silences { was_calm: false, ..planner.silences }, ..Planner::default() };
+pub(super) fn run(ctx: Arc<ReconcilerContext>) -> BoxFuture<'static, ()> {
+    let (jobs, pace) = (ctx.meta.jobs().clone(), Pace::new(&ctx));
+    jobs.run(PlacementJob { ctx, pace, planner: Planner::default(), has_changed: false })
+}
+
+struct PlacementJob {
+    ctx: Arc<ReconcilerContext>,
+    pace: Pace,
+    planner: Planner,
+    /// Whether the last pass changed the metadata.
+    has_changed: bool,
+}
+
+impl LeaderJob for PlacementJob {
+    const JOB: Job = Job::Placement;
+
+    async fn pass(&mut self) -> Outcome {
+        if let Err(lost) = self.ctx.meta.lost_quorums().check(META_GROUP) {
+            self.reset();
+            return Err(lost.message);
         }
-        let has_changed = leads && planner.pass(&ctx).await;
+        let planned = self.planner.pass(&self.ctx).await;
+        self.publish();
+        self.has_changed =
+            planned.map_err(|rejection| format!("cannot update the shard map: {}", rejection.message))?;
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        match self.planner.quiet_until {
+            Some(until) => self.pace.rest(std::future::pending(), until).await,
+            None => self.pace.wait(self.has_changed).await,
+        }
+    }
+
+    fn reset(&mut self) {
+        // A voter that keeps crashing may take the quorum with it each time.
+        let silences = Silences { was_calm: false, ..std::mem::take(&mut self.planner.silences) };
+        self.planner = Planner { silences, ..Planner::default() };
+        self.publish();
+    }
+}
+
+impl PlacementJob {
+    fn publish(&self) {
+        let Self { ctx, planner, .. } = self;
         ctx.control.set_moves(planner.moves.values().map(|progress| progress.status).collect());
         *ctx.lost.lock() = placement::lost(&ctx.meta.view(), &planner.observed);
-        match if is_leader { planner.quiet_until } else { Some(next_tick(REST_MAX)) } {
-            Some(until) => pace.rest(&mut leadership, until).await,
-            None => pace.wait(has_changed).await,
-        }
     }
 }
 
@@ -71,13 +105,13 @@ struct Planner {
 
 impl Planner {
     /// Plans one round, and returns whether it changed the metadata.
-    async fn pass(&mut self, ctx: &ReconcilerContext) -> bool {
+    async fn pass(&mut self, ctx: &ReconcilerContext) -> Result<bool> {
         // The view must be older than the reports. Otherwise a completed move could look as if it had not begun.
         let view = ctx.meta.view();
         let alive = alive(ctx, &view);
         let is_quiet = self.quiet_until.is_some_and(|until| Instant::now() < until) && self.alive == alive;
         if is_quiet && self.is_at_rest(&view) && placement::changes(&view, &self.observed).is_empty() {
-            return false;
+            return Ok(false);
         }
         self.alive = alive;
         let reports = ctx.control.reports(REPORT_TIMEOUT).await;
@@ -162,29 +196,28 @@ impl Planner {
     }
 }
 
-/// Writes a round's changes, and returns whether any succeeded.
-async fn commit(ctx: &ReconcilerContext, changes: &Changes) -> bool {
+/// Writes a round's changes, and returns whether there were any. Fails only if all of them fail.
+async fn commit(ctx: &ReconcilerContext, changes: &Changes) -> Result<bool> {
     let writes = futures::stream::iter(changes.shards.clone()).map(|shard| put(ctx, changes, shard));
-    let mut has_changed = writes.buffer_unordered(WRITES_MAX).collect::<Vec<bool>>().await.contains(&true);
+    let mut outcomes: Vec<Result<()>> = writes.buffer_unordered(WRITES_MAX).collect().await;
     for (shard, reason) in &changes.splits {
-        if call(ctx, meta_call::Kind::BeginSplit(shard.clone())).await {
+        let begun = call(ctx, meta_call::Kind::BeginSplit(shard.clone())).await;
+        if begun.is_ok() {
             tracing::info!(group = shard.group_id, reason = *reason, "planned a split");
             counter!("cluster_automatic_splits", "reason" => *reason).increment(1);
-            has_changed = true;
         }
+        outcomes.push(begun);
     }
     if let Some(nodes) = changes.sized_for_nodes {
-        has_changed |= call(ctx, meta_call::Kind::SizedForNodes(nodes)).await;
+        outcomes.push(call(ctx, meta_call::Kind::SizedForNodes(nodes)).await);
     }
-    has_changed
+    Ok(outcomes.into_iter().reduce(Result::or).transpose()?.is_some())
 }
 
-/// Writes a shard's record, and returns whether that succeeded.
-async fn put(ctx: &ReconcilerContext, changes: &Changes, shard: Shard) -> bool {
+/// Writes a shard's record.
+async fn put(ctx: &ReconcilerContext, changes: &Changes, shard: Shard) -> Result<()> {
     let (group, voters, leader) = (shard.group_id, placement::planned_voters(&shard), shard.preferred_leader);
-    if !call(ctx, meta_call::Kind::PutShard(shard)).await {
-        return false;
-    }
+    call(ctx, meta_call::Kind::PutShard(shard)).await?;
     if let Some(&reason) = changes.abandoned.get(&group) {
         tracing::info!(group, reason, "abandoned a move");
         counter!("cluster_moves_abandoned", "reason" => reason).increment(1);
@@ -193,15 +226,15 @@ async fn put(ctx: &ReconcilerContext, changes: &Changes, shard: Shard) -> bool {
         tracing::info!(group, ?voters, leader, reason, "planned new voters");
         counter!("cluster_moves_started", "reason" => reason).increment(1);
     }
-    true
+    Ok(())
 }
 
-async fn call(ctx: &ReconcilerContext, change: meta_call::Kind) -> bool {
+async fn call(ctx: &ReconcilerContext, change: meta_call::Kind) -> Result<()> {
     let outcome = ctx.meta.call(change, Instant::now() + STEP_TIMEOUT).await;
     if let Err(error) = &outcome {
         tracing::info!(reason = error.message, "failed to update the shard map; will retry");
     }
-    outcome.is_ok()
+    outcome.map(drop)
 }
 
 /// The time that counts towards the rebuild of each silent member. It stands still during an outage: the last nodes to

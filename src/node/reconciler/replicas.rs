@@ -32,7 +32,7 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
             remove_dropped(&ctx, &mut unassigned).await;
         }
         if has_assigned_replicas_only(&ctx) {
-            pace.rest(&mut list, next_tick(REST_MAX)).await;
+            pace.rest(async { drop(list.changed().await) }, next_tick(REST_MAX)).await;
         } else {
             pace.wait(false).await;
         }

@@ -16,6 +16,7 @@ use crate::frontend::Frontend;
 use crate::frontend::deployments::version_change;
 use bristlecone_base::config::DeploymentSettings;
 use bristlecone_engine::metadata::deployments::{self, NamespaceDeployments};
+use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::routing::Result;
 use bristlecone_machine::{reply, versioning};
 use bristlecone_proto::node::deployment_change::{Kind, RecordDrainage};
@@ -23,7 +24,7 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_query::Filter;
 use bristlecone_storage::planted;
-use bristlecone_storage::runtime::interval;
+use bristlecone_storage::runtime::tick;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -32,28 +33,19 @@ use tokio::time::Instant;
 
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the job waits after a failure. A new routing change also gets this long for its caller to propagate it.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long the job leaves a new routing change to its caller, which normally propagates it.
+const PROPAGATION_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of searches and propagations in flight, in all and for one namespace.
 const CONCURRENT_MAX: usize = 16;
 const CONCURRENT_PER_NAMESPACE_MAX: usize = 4;
 
-/// Runs until the node stops. The job is idle unless this node leads the meta group, and while the cluster is held.
+/// Runs the job until the node stops.
 pub fn run(frontend: Frontend) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        let mut job = Job { frontend, subjects: BTreeMap::new(), running: FuturesUnordered::new() };
-        let mut ticker = interval(PASS_INTERVAL);
-        loop {
-            tokio::select! {
-                biased;
-                Some((subject, outcome)) = job.running.next() => job.finish(&subject, outcome),
-                _ = ticker.tick() => job.pass(),
-            }
-        }
-    })
+    let jobs = frontend.metadata().jobs().clone();
+    jobs.run(DeploymentJob { frontend, subjects: BTreeMap::new(), running: FuturesUnordered::new() })
 }
 
-struct Job {
+struct DeploymentJob {
     frontend: Frontend,
     subjects: BTreeMap<Subject, Progress>,
     /// Each yields whether its search found no workflows.
@@ -71,11 +63,13 @@ struct Subject {
     since: (i64, i32),
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 struct Progress {
     is_running: bool,
     not_before: Instant,
     last_search: Option<Search>,
+    /// Why the last attempt failed, if it did.
+    error: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -85,14 +79,39 @@ struct Search {
     was_empty: bool,
 }
 
-impl Job {
-    /// Starts the work that is due, and forgets the subjects that are done.
-    fn pass(&mut self) {
-        let (view, mut before) = (self.frontend.meta(), std::mem::take(&mut self.subjects));
-        if !self.frontend.metadata().group().leadership().borrow().is_local || view.is_held() {
-            self.running.clear();
-            return report(&self.subjects);
+impl LeaderJob for DeploymentJob {
+    const JOB: Job = Job::WorkerDeployments;
+
+    /// Works until no subject is left. Each is retried on its own, so that one failure does not delay the others.
+    async fn pass(&mut self) -> Outcome {
+        self.start_due();
+        while !(self.subjects.is_empty() && self.running.is_empty()) {
+            tokio::select! {
+                biased;
+                Some((subject, outcome)) = self.running.next() => self.finish(&subject, outcome),
+                () = tick(PASS_INTERVAL) => self.start_due(),
+            }
+            let error = self.subjects.values().find_map(|progress| progress.error.clone());
+            self.frontend.metadata().jobs().record(Self::JOB, error.map_or(Ok(()), Err));
         }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tick(PASS_INTERVAL).await;
+    }
+
+    fn reset(&mut self) {
+        self.running.clear();
+        self.subjects.clear();
+        report(&self.subjects);
+    }
+}
+
+impl DeploymentJob {
+    /// Starts the work that is due, and forgets the subjects that are done.
+    fn start_due(&mut self) {
+        let (view, mut before) = (self.frontend.meta(), std::mem::take(&mut self.subjects));
         let now = Instant::now();
         for (namespace_id, all) in view.all_deployments() {
             let Some(namespace) = view.namespace_by_id(namespace_id).filter(|entry| !entry.is_deleted()) else {
@@ -100,8 +119,8 @@ impl Job {
             };
             let settings = self.frontend.settings_of(&namespace.record.name).deployments;
             let with_progress = |subject: Subject| {
-                let not_before = if subject.build_id.is_empty() { now + RETRY_PAUSE } else { now };
-                let new = Progress { is_running: false, not_before, last_search: None };
+                let not_before = if subject.build_id.is_empty() { now + PROPAGATION_GRACE } else { now };
+                let new = Progress { is_running: false, not_before, last_search: None, error: None };
                 (before.remove(&subject).unwrap_or(new), subject)
             };
             let subjects: Vec<_> = subjects_of(namespace_id, all).into_iter().map(with_progress).collect();
@@ -137,14 +156,15 @@ impl Job {
     fn finish(&mut self, subject: &Subject, outcome: Result<bool>) {
         let Some(progress) = self.subjects.get_mut(subject) else { return };
         let now = Instant::now();
-        progress.is_running = false;
+        (progress.is_running, progress.error) = (false, None);
         match outcome {
             Ok(was_empty) if !subject.build_id.is_empty() => {
                 progress.last_search = Some(Search { ended: now, is_first: progress.last_search.is_none(), was_empty });
             }
-            Ok(_) => progress.not_before = now + RETRY_PAUSE,
+            Ok(_) => progress.not_before = now + PROPAGATION_GRACE,
             Err(rejection) => {
-                progress.not_before = now + RETRY_PAUSE;
+                progress.not_before = now + Self::JOB.retry_policy().pause_after(1);
+                progress.error = Some(format!("deployment {}: {}", subject.deployment_name, rejection.message));
                 metrics::counter!("worker_deployment_job_failures").increment(1);
                 tracing::debug!(?subject, reason = rejection.message, "failed to update a deployment; will retry");
             }

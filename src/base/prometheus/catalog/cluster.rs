@@ -36,6 +36,18 @@ pub(super) const METRICS: &[Metric] = &[
     counter("cluster_automatic_splits", "Splits that this node began as the metadata leader.")
         .by(&["reason"])
         .zeroed(&[&["nodes", "size", "load"]]),
+    gauge(
+        "leader_job_last_success_timestamp_seconds",
+        "Unix time of the last success of a job of the metadata leader on this node. 0 if there was none.",
+    )
+    .by(&["name"])
+    .transient(),
+    gauge("leader_job_last_error_timestamp_seconds", "Unix time of the job's last error on this node, or 0.")
+        .by(&["name"])
+        .transient(),
+    gauge("leader_job_failing_seconds", "For how long the job has been failing. 0 except on the metadata leader.")
+        .by(&["name"])
+        .transient(),
     gauge("cluster_unreachable_nodes", "Members that have been silent for two seconds.").transient(),
     gauge("cluster_held", "1 while a held or restored cluster waits for `cluster resume`.").transient(),
     gauge("cluster_feature_level", "The cluster's feature level, as this node knows it."),
