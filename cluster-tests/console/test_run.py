@@ -268,11 +268,13 @@ def test_missing_unavailable_and_quarantined_runs(page, client, queue):
     expect(page.get_by_role("heading", name="Workflow not found")).to_be_visible()
 
     error = {"code": 14, "message": "shard 3 has no leader"}
-    page.route("**/DescribeWorkflowExecution", lambda route: route.fulfill(status=503, json=error))
+    headers = {}
+    page.route("**/DescribeWorkflowExecution", lambda route: route.fulfill(status=503, json=error, headers=headers))
     # By the browser's clock the start delay is over, so the page must use the node's.
     page.clock.set_system_time(time.time() + 7200)
     banner = open_run(page, start(client, queue, start_delay=HOUR))
     expect(page.get_by_role("heading", name="Temporarily unavailable")).to_be_visible()
+    headers["x-bristlecone-cause"] = "CAUSE_QUARANTINED"
     error.update(code=9, message="the workflow is quarantined: corrupt rows")
     expect(banner).to_contain_text("bristlecone quarantine release")
     page.unroute("**/DescribeWorkflowExecution")

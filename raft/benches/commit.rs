@@ -12,6 +12,7 @@ use bristlecone_raft::{
     Decision, Env, Group, GroupId, Groups, Lane, Members, NodeId, Observer, RaftConfig, Transport, TransportError,
 };
 use bristlecone_raft_proto::record::Extent;
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::log::{Log, LogOptions};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Batch, BatchBuilder, RocksOptions, RocksStore};
@@ -50,7 +51,7 @@ struct NoopObserver;
 impl Observer for NoopObserver {
     fn applied(&self, _: GroupId, _: u64, _: &Batch) {}
     fn installed(&self, _: GroupId, _: u64) {}
-    fn fatal(&self, group: Option<GroupId>, reason: &str) {
+    fn fatal(&self, group: Option<GroupId>, reason: &FatalError) {
         panic!("group {group:?}: {reason}");
     }
 }

@@ -1,5 +1,7 @@
 //! Errors, grouped by what the caller can do about them.
 
+use bristlecone_storage::fatal::FatalError;
+
 use crate::{GroupId, NodeId};
 
 /// An error from opening, creating, removing or managing a group.
@@ -34,7 +36,7 @@ pub enum Error {
     Timeout(&'static str),
     /// Storage failed. The node must stop.
     #[error("storage: {0}")]
-    Storage(String),
+    Storage(FatalError),
     /// The state store lacks rows that the log cannot supply. The store must be rebuilt ([`crate::Rebuild`]).
     #[error("the data directory is corrupt: {0}")]
     RowsLost(String),
@@ -44,6 +46,24 @@ pub enum Error {
     /// The group has stopped, because of a shutdown or a failure that was reported to [`crate::Observer::fatal`].
     #[error("the group has stopped")]
     Stopped,
+}
+
+impl Error {
+    /// Converts a failure of the log, the state store or a file.
+    pub(crate) fn storage(error: impl std::error::Error + 'static) -> Self {
+        Self::Storage(FatalError::of(&error))
+    }
+
+    /// Returns whether storage failed because the disk is full.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Storage(error) if error.is_disk_full)
+    }
+}
+
+impl From<Error> for FatalError {
+    fn from(error: Error) -> Self {
+        Self { message: error.to_string(), is_disk_full: error.is_disk_full() }
+    }
 }
 
 /// Data was written at a feature level that this node does not understand.

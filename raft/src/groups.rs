@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bristlecone_raft_proto::record;
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::log::{Log, LogError};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Entropy, Tasks};
@@ -45,7 +46,7 @@ use crate::network::{Factory, Link};
 use crate::observer::Observer;
 use crate::purge::{LogGrowth, Purger, limited_by_disk};
 use crate::runtime::NodeContext;
-use crate::shared::{AppliedState, Shared, group_rows, slots, storage};
+use crate::shared::{AppliedState, Shared, group_rows, slots};
 use crate::sleep::Sleep;
 use crate::snapshot::Snapshots;
 use crate::split::open_children;
@@ -149,7 +150,7 @@ impl Groups {
         Box::pin(async move {
             let _changing = self.node.changing.lock().await;
             let mut stored = Vec::new();
-            list_stored_groups(&*self.node.env.state, &mut stored).map_err(storage)?;
+            list_stored_groups(&*self.node.env.state, &mut stored).map_err(Error::storage)?;
             self.node.require_rows(&stored)?;
             for id in stored {
                 match self.node.open(id).await {
@@ -293,7 +294,7 @@ impl Groups {
                     None => Ok(()),
                 }
             };
-            self.node.env.tasks.blocking(remove).await.map_err(storage)?;
+            self.node.env.tasks.blocking(remove).await.map_err(Error::storage)?;
             self.node.snapshots.forget(id);
             Ok(())
         })
@@ -331,7 +332,7 @@ impl Groups {
         }
         let (store, rows) = (node.env.state.clone(), group_rows(id, &applied));
         let write = move || store.write(&[rows]).and_then(|()| store.flush());
-        node.env.tasks.blocking(write).await.map_err(storage)?;
+        node.env.tasks.blocking(write).await.map_err(Error::storage)?;
         drop(own_rows);
         node.open(id).await
     }
@@ -353,7 +354,7 @@ impl Node {
 
     async fn flush(&self) -> Result<(), Error> {
         let store = self.env.state.clone();
-        self.env.tasks.blocking(move || store.flush()).await.map_err(storage)
+        self.env.tasks.blocking(move || store.flush()).await.map_err(Error::storage)
     }
 
     /// Fails if the log has entries of a group that has no rows. Such a replica would forget the entries that it has
@@ -399,9 +400,10 @@ impl Node {
                 core.run();
                 Ok::<_, openraft::errors::RaftError<types::TypeConfig, openraft::ConfigError>>(core)
             };
-            let core = self.context.enter(core).await.map_err(|error| Error::Storage(error.to_string()))?;
+            let core = self.context.enter(core).await;
+            let core = core.map_err(|error| Error::Storage(core_failure(&shared, &env.log, error.to_string())))?;
             let (leads, leadership) = watch::channel(Leadership::default());
-            env.tasks.spawn(publish_leadership(core.clone(), env.node_id, leads, Arc::clone(&shared)));
+            env.tasks.spawn(publish_leadership(core.clone(), env.node_id, leads, Arc::clone(&shared), env.log.clone()));
             let inner = Inner {
                 me: env.node_id,
                 core,
@@ -471,7 +473,7 @@ impl Node {
             return Ok(false);
         }
         let found = log.fetch(id, entry.index..entry.index + 1, usize::MAX).await;
-        Ok(found.map_err(|error| Error::Storage(error.to_string()))?.first().is_some_and(|found| found.id == entry))
+        Ok(found.map_err(Error::storage)?.first().is_some_and(|found| found.id == entry))
     }
 
     /// Replaces the entries of a stopped replica with a tombstone.
@@ -512,11 +514,11 @@ pub(crate) async fn wait_for(start: impl FnOnce(bristlecone_storage::log::Done))
     let (done, waited) = oneshot::channel();
     start(Box::new(move |result| drop(done.send(result))));
     let result = waited.await.unwrap_or(Err(LogError::Closed));
-    result.map_err(|error| Error::Storage(error.to_string()))
+    result.map_err(Error::storage)
 }
 
 /// Publishes leadership changes until the core ends. Reports an unexpected end to the observer.
-async fn publish_leadership(core: Core, me: NodeId, leads: watch::Sender<Leadership>, shared: Arc<Shared>) {
+async fn publish_leadership(core: Core, me: NodeId, leads: watch::Sender<Leadership>, shared: Arc<Shared>, log: Log) {
     let mut metrics = core.server_metrics();
     let mut last_vote = metrics.borrow_watched().vote.leader_id;
     let mut last_leader = None;
@@ -542,8 +544,14 @@ async fn publish_leadership(core: Core, me: NodeId, leads: watch::Sender<Leaders
         }
     }
     if let Some(reason) = fatal_reason(&core) {
-        shared.observer.fatal(Some(shared.group), shared.failure.get().unwrap_or(&reason));
+        shared.observer.fatal(Some(shared.group), &core_failure(&shared, &log, reason));
     }
+}
+
+/// Returns why openraft has stopped a group. Its own `reason` is only text, so the kind comes from the storage.
+fn core_failure(shared: &Shared, log: &Log, reason: String) -> FatalError {
+    let failure = shared.failure.get().cloned().unwrap_or_else(|| FatalError::other(reason));
+    FatalError { is_disk_full: failure.is_disk_full || log.is_full(), ..failure }
 }
 
 /// Flushes the state store and purges the logs whenever a flush is due.
@@ -561,7 +569,7 @@ async fn flush_and_purge(groups: Groups) {
         if applied != flushed && groups.node.require_room_to_flush().is_ok() && !planted!(PurgeAboveFlushed) {
             let store = env.state.clone();
             if let Err(error) = env.tasks.blocking(move || store.flush()).await {
-                env.observer.fatal(None, &error.to_string());
+                env.observer.fatal(None, &FatalError::of(&error));
                 return;
             }
             flushed = applied;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bristlecone_storage::fatal::FatalError;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -169,7 +170,8 @@ fn snapshot_open(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Statu
     let level = open.state.as_ref().and_then(|state| state.cursor).map_or(0, |cursor| cursor.feature_level);
     // Stop before the transfer, while the replica's rows and log are untouched.
     if let Err(error) = UnsupportedLevel::check(level, group.inner.config.feature_level_max) {
-        group.inner.shared.observer.fatal(Some(group.id()), &format!("snapshot of group {}: {error}", group.id()));
+        let error = FatalError::other(format!("snapshot of group {}: {error}", group.id()));
+        group.inner.shared.observer.fatal(Some(group.id()), &error);
         return Err(Status::Stopped);
     }
     Ok(snapshot_response(node.snapshots.open(group.id(), &open)))

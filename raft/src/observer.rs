@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::state::Batch;
 
 use crate::GroupId;
@@ -20,5 +21,5 @@ pub trait Observer: Debug + Send + Sync + 'static {
 
     /// Called when a group, or the whole node (`None`), has failed permanently because of a storage error, corrupt
     /// data, or data that needs a newer version. The process must stop.
-    fn fatal(&self, group: Option<GroupId>, reason: &str);
+    fn fatal(&self, group: Option<GroupId>, error: &FatalError);
 }

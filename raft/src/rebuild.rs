@@ -31,7 +31,7 @@ use crate::groups::{Env, FIRST_INDEX, groups_with_entries, list_stored_groups, w
 use crate::inbound::{decode, snapshot_response};
 use crate::log_store::decode_vote;
 use crate::network::Link;
-use crate::shared::{AppliedState, Shared, overlap, slots, storage};
+use crate::shared::{AppliedState, Shared, overlap, slots};
 use crate::snapshot::{Files, IDLE_TIMEOUT, SnapshotData, Snapshots};
 use crate::transport::{Lane, TransportError};
 use crate::types::{self, Vote};
@@ -243,7 +243,7 @@ impl Rebuild {
                 snapshots.forget(group);
                 return Err(Error::Rejected(error.to_string()));
             }
-            Err(error) => return Err(storage(error)),
+            Err(error) => return Err(Error::storage(error)),
         }
         self.inner.installed.lock().insert(group, extent.unwrap_or_default());
         Ok(())
@@ -273,7 +273,7 @@ impl Rebuild {
             batch.delete_range(&slots(&ancestor));
             batch.delete_range(&keys::group_rows(group));
             let batch = batch.finish().map_err(|error| Error::Rejected(error.to_string()))?;
-            inner.env.state.write(&[batch]).and_then(|()| inner.env.state.flush()).map_err(storage)?;
+            inner.env.state.write(&[batch]).and_then(|()| inner.env.state.flush()).map_err(Error::storage)?;
             inner.snapshots.forget(group);
             installed.remove(&group);
             Ok::<_, Error>(())
@@ -284,7 +284,7 @@ impl Rebuild {
     async fn raise_vote(&self, group: GroupId, vote: Vote) -> Result<(), Error> {
         let log = &self.inner.env.log;
         let own = log.state(group).vote.map(decode_vote).transpose();
-        let own = own.map_err(|error| Error::Storage(error.to_string()))?;
+        let own = own.map_err(Error::storage)?;
         if own.is_some_and(|own| own.leader_id >= vote.leader_id) && !planted!(RepairLowersVote) {
             return Ok(());
         }

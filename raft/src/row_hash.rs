@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::error::Error;
 use crate::group::Group;
 use crate::runtime::suspend_once;
-use crate::shared::{AppliedState, storage};
+use crate::shared::AppliedState;
 use crate::{GroupId, NodeId};
 
 /// Maximum number of hashes that wait for their entry in one group.
@@ -143,6 +143,6 @@ fn digest(
         digest.rows += 1;
         ControlFlow::Continue(())
     };
-    view.scan_uncached(&range.within(&slots), visit).map_err(storage)?;
+    view.scan_uncached(&range.within(&slots), visit).map_err(Error::storage)?;
     Ok(Some(RowDigest { hash: hash.digest(), ..digest }))
 }

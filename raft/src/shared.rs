@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bristlecone_raft_proto::record;
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::planted;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Read, StateStore, keys};
 use bytes::Bytes;
@@ -39,8 +40,8 @@ pub(crate) struct Shared {
     pub group: GroupId,
     pub store: Arc<dyn StateStore>,
     pub observer: Arc<dyn Observer>,
-    /// Why the state machine failed. openraft's own error may only say that the state machine is gone.
-    pub failure: OnceLock<String>,
+    /// Why the state machine failed. openraft's own error has no kind, and may only say that the state machine is gone.
+    pub failure: OnceLock<FatalError>,
     pub hashes: PendingHashes,
     pub meters: Meters,
     applied: Mutex<AppliedState>,
@@ -98,6 +99,11 @@ impl Shared {
         }))
     }
 
+    /// Records the first failure of the state machine, and returns it as an error for openraft.
+    pub fn fail(&self, error: FatalError) -> std::io::Error {
+        std::io::Error::other(self.failure.get_or_init(|| error).clone())
+    }
+
     pub fn applied(&self) -> AppliedState {
         self.applied.lock().clone()
     }
@@ -125,7 +131,7 @@ impl Shared {
 
     /// Returns the applied log id and membership that would survive a crash now.
     pub fn persisted(&self) -> Result<SnapshotMeta, Error> {
-        let row = self.store.persisted(&keys::group_state(self.group)).map_err(storage)?;
+        let row = self.store.persisted(&keys::group_state(self.group)).map_err(Error::storage)?;
         let Some(row) = row else {
             return Ok(SnapshotMeta::default());
         };
@@ -194,11 +200,11 @@ impl Shared {
 
 impl AppliedState {
     pub fn read(group: GroupId, rows: &(impl Read + ?Sized)) -> Result<Option<Self>, Error> {
-        let Some(state) = rows.get(&keys::group_state(group)).map_err(storage)? else {
+        let Some(state) = rows.get(&keys::group_state(group)).map_err(Error::storage)? else {
             return Ok(None);
         };
         let state = record::GroupState::decode(state).map_err(|_| corrupt(group))?;
-        let extent = match rows.get(&keys::group_extent(group)).map_err(storage)? {
+        let extent = match rows.get(&keys::group_extent(group)).map_err(Error::storage)? {
             Some(row) => Some(record::Extent::decode(row).map_err(|_| corrupt(group))?),
             None => None,
         };
@@ -295,11 +301,6 @@ fn membership_of(state: &record::GroupState) -> Option<StoredMembership> {
     }
 }
 
-/// Converts an error of the state store to this crate's error type.
-pub(crate) fn storage(error: bristlecone_storage::state::Error) -> Error {
-    Error::Storage(error.to_string())
-}
-
 fn corrupt(group: GroupId) -> Error {
-    Error::Storage(format!("the rows of group {group} cannot be decoded"))
+    Error::Storage(FatalError::other(format!("the rows of group {group} cannot be decoded")))
 }

@@ -50,7 +50,7 @@ impl Group {
                 Ok(Some(entries.into_iter().map(|entry| entry.bytes).collect()))
             }
             Ok(_) | Err(LogError::Purged { .. }) => Ok(None),
-            Err(error) => Err(Error::Storage(error.to_string())),
+            Err(error) => Err(Error::storage(error)),
         }
     }
 }

@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{BatchBuilder, KeyRange, SnapshotFile, StateStore, keys};
@@ -35,7 +36,7 @@ use crate::GroupId;
 use crate::config::RaftConfig;
 use crate::error::Error;
 use crate::frame::{SnapshotChunk, SnapshotFileHead, SnapshotOpen};
-use crate::shared::{AppliedState, Shared, overlap, slots, storage};
+use crate::shared::{AppliedState, Shared, overlap, slots};
 use crate::split::Splits;
 use crate::types::{self, SnapshotMeta, Vote};
 
@@ -123,7 +124,7 @@ pub(crate) struct Staging {
 impl Staging {
     /// Deletes one file. Blocks on disk I/O.
     pub fn remove(&self, file: &SnapshotFile) -> Result<(), Error> {
-        self.vfs.remove(&file.path).map_err(|error| Error::Storage(format!("staging directory: {error}")))
+        self.vfs.remove(&file.path).map_err(staging_error)
     }
 
     /// Returns the place for a file that will be received.
@@ -139,12 +140,16 @@ impl Drop for Staging {
     }
 }
 
+fn staging_error(error: io::Error) -> Error {
+    Error::Storage(FatalError::of(&error).context("staging directory"))
+}
+
 impl Snapshots {
     /// Creates the staging directory, and removes the snapshots that an earlier process left there.
     pub fn new(vfs: Arc<dyn Vfs>, tasks: Tasks, entropy: Arc<dyn Entropy>, config: &RaftConfig) -> Result<Self, Error> {
         let staging = config.staging_dir.clone();
         let prepared = vfs.create_dir_all(&staging).and_then(|()| remove_leftovers(&*vfs, &staging));
-        prepared.map_err(|error| Error::Storage(format!("staging directory: {error}")))?;
+        prepared.map_err(staging_error)?;
         Ok(Self {
             vfs,
             tasks,
@@ -204,7 +209,7 @@ impl Snapshots {
         let export = move || {
             let view = store.view();
             let applied = AppliedState::read(group, &*view)?.ok_or(Error::NoSuchGroup(group))?;
-            let files = view.export(&snapshot_ranges(group, &applied), &staging.path).map_err(storage)?;
+            let files = view.export(&snapshot_ranges(group, &applied), &staging.path).map_err(Error::storage)?;
             Ok::<_, Error>(Files { applied, files, _staging: staging })
         };
         self.tasks.blocking(export).await
@@ -214,7 +219,7 @@ impl Snapshots {
     /// then attempt the same export and stop too.
     pub fn require_disk_space(&self, group: GroupId, bytes: u64) -> Result<(), Error> {
         let space = self.vfs.space(&self.staging);
-        let space = space.map_err(|error| Error::Storage(format!("staging directory: {error}")))?;
+        let space = space.map_err(staging_error)?;
         if space.free < bytes.saturating_add(free_min(space)) {
             tracing::warn!(group, mib = bytes >> 20, "not enough disk space to export a snapshot");
             return Err(Error::Busy("not enough disk space to export a snapshot".to_string()));
@@ -228,12 +233,12 @@ impl Snapshots {
         let own = shared.with_applied(|applied| applied.extent.as_ref().map_or(0, slots));
         let all: u64 = self.extents.lock().values().map(slots).sum();
         // Slots are hash buckets, so they are about equal in size.
-        Ok(shared.store.usage().map_err(storage)?.disk.saturating_mul(own) / all.max(1))
+        Ok(shared.store.usage().map_err(Error::storage)?.disk.saturating_mul(own) / all.max(1))
     }
 
     /// Opens an exported file for reading. Blocks on disk I/O.
     pub fn open_file(&self, file: &SnapshotFile) -> Result<Arc<dyn VfsFile>, Error> {
-        self.vfs.open(&file.path, Open::Existing).map_err(|error| Error::Storage(error.to_string()))
+        self.vfs.open(&file.path, Open::Existing).map_err(Error::storage)
     }
 
     /// Starts receiving a snapshot. Aborts any other transfer for the same group.
@@ -347,7 +352,7 @@ impl Snapshots {
         }
         let extra = extra.finish().map_err(|error| Error::Rejected(error.to_string()))?;
         let (store, files) = (shared.store.clone(), snapshot.files.clone());
-        self.tasks.blocking(move || store.ingest(&files, &extra)).await.map_err(storage)?;
+        self.tasks.blocking(move || store.ingest(&files, &extra)).await.map_err(Error::storage)?;
         let index = snapshot.applied.index();
         shared.observer.installed(shared.group, index);
         shared.meters.snapshots_installed.increment(1);
@@ -377,13 +382,12 @@ impl Snapshots {
     }
 
     pub fn new_staging(&self, what: &str, group: GroupId) -> Result<Staging, Error> {
-        let failed = |error| Error::Storage(format!("staging directory: {error}"));
         loop {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
             let path = self.staging.join(format!("{what}-{group}-{number}"));
             // Skip names that are in use: a directory that is not ours must not be deleted with the snapshot.
-            if self.vfs.file_type(&path).map_err(failed)?.is_none() {
-                self.vfs.create_dir_all(&path).map_err(failed)?;
+            if self.vfs.file_type(&path).map_err(staging_error)?.is_none() {
+                self.vfs.create_dir_all(&path).map_err(staging_error)?;
                 return Ok(Staging { vfs: self.vfs.clone(), path });
             }
         }

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::error::Error;
 use crate::network::Link;
 use crate::runtime::suspend_once;
-use crate::shared::{AppliedState, Shared, storage};
+use crate::shared::{AppliedState, Shared};
 use crate::snapshot::{Snapshots, snapshot_ranges};
 
 /// A file is this many times smaller than all earlier ones together, within the limits. Installing a snapshot blocks
@@ -100,7 +100,7 @@ async fn run(
             let bytes = (total / GROWTH_DIVISOR).max(bytes_min).min(FILE_BYTES_MAX);
             snapshots.require_disk_space(group, bytes)?;
             let part = SnapshotPart { directory: &staging.path, number, bytes };
-            let (file, rest) = view.export_part(&range, part).map_err(storage)?;
+            let (file, rest) = view.export_part(&range, part).map_err(Error::storage)?;
             shared.require_holds(extent)?;
             (range, number, total) = (rest, number + 1, total + file.bytes);
             let is_last = range.is_empty() && ranges.peek().is_none();

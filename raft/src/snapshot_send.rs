@@ -237,7 +237,7 @@ async fn read(link: &Link, file: Arc<dyn VfsFile>, offset: u64, len: u64) -> Res
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
         read_exact_at(&*file, &mut bytes, offset).map(|()| bytes)
     };
-    link.snapshots.blocking(read).await.map_err(|error| Error::Storage(error.to_string()))
+    link.snapshots.blocking(read).await.map_err(Error::storage)
 }
 
 fn open_message(transfer: u64, vote: &Vote, applied: &AppliedState) -> SnapshotOpen {

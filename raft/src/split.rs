@@ -170,7 +170,7 @@ pub(crate) async fn open_children(groups: Groups) {
                 sleep(RETRY_DELAY).await;
                 continue;
             }
-            Err(error) => return node.env.observer.fatal(Some(child), &error.to_string()),
+            Err(error) => return node.env.observer.fatal(Some(child), &error.into()),
         }
         unopened.send_modify(|unopened| {
             unopened.remove(&child);

@@ -14,6 +14,7 @@
 use std::io;
 use std::sync::Arc;
 
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::{Batch, BatchBuilder, keys};
@@ -80,9 +81,8 @@ impl StateMachine {
         self.running.subscribe()
     }
 
-    /// Records the first failure, so that it can be reported to the operator.
-    fn failed(&self, error: impl ToString) -> io::Error {
-        io::Error::other(self.shared.failure.get_or_init(|| error.to_string()).as_str())
+    fn failed(&self, error: impl std::error::Error + 'static) -> io::Error {
+        self.shared.fail(FatalError::of(&error))
     }
 
     fn unreadable(&self, log_id: &LogId, error: &Unreadable) -> io::Error {
@@ -219,7 +219,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
-        self.snapshots.install(&self.shared, meta, snapshot).await.map_err(|error| self.failed(error))?;
+        self.snapshots.install(&self.shared, meta, snapshot).await.map_err(|error| self.shared.fail(error.into()))?;
         self.writable = self.shared.with_applied(|applied| applied.extent.map(Writable::new));
         Ok(())
     }
@@ -248,11 +248,14 @@ impl RaftSnapshotBuilder<TypeConfig> for MetadataSnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         if self.flush && !planted!(PurgeAboveFlushed) {
             let store = self.shared.store.clone();
-            self.tasks.blocking(move || store.flush()).await.map_err(io::Error::other)?;
+            self.tasks
+                .blocking(move || store.flush())
+                .await
+                .map_err(|error| self.shared.fail(FatalError::of(&error)))?;
         }
         let meta = match planted!(PurgeAboveFlushed) {
             true => self.shared.with_applied(AppliedState::meta),
-            false => self.shared.persisted().map_err(io::Error::other)?,
+            false => self.shared.persisted().map_err(|error| self.shared.fail(error.into()))?,
         };
         Ok(Snapshot { meta, snapshot: SnapshotData::Rows(self.shared.clone()) })
     }

@@ -12,19 +12,19 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_engine::routing::errors::unavailable;
+use bristlecone_base::members::{Responses, ask_members, name_nodes};
+use bristlecone_base::retry::RetryPolicy;
+use bristlecone_engine::routing::errors::{reason_of, unavailable};
 use bristlecone_engine::routing::{Result, Router, new_id};
 use bristlecone_machine::{ArchiveParts, reply};
 use bristlecone_objects as objects;
 use bristlecone_objects::{BlobUri, Keys, Scheme, Store, Stores};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{CheckArchive, Done, request, response};
-use bristlecone_proto::record::Member;
 use bristlecone_storage::runtime::Entropy;
 use bytes::Bytes;
-use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// The name of the default directory, which is next to the data directory.
 const DEFAULT_DIRECTORY: &str = "bristlecone-archive";
@@ -33,7 +33,7 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 /// How long a check waits for another member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between attempts to reach the default URI after a start.
-const PROBE_PAUSE: Duration = Duration::from_secs(5);
+const PROBE_RETRY: RetryPolicy = RetryPolicy::constant("archive_probe", Duration::from_secs(5));
 const MARKER_TEXT: &[u8] = b"Bristlecone nodes archive this namespace only to a directory that has this file.\n";
 
 /// A node's settings for archival.
@@ -103,12 +103,13 @@ impl ArchiveLocations {
     /// outage of the store.
     pub async fn probe_default(self: Arc<Self>) {
         let Some(uri) = &self.options.default_uri else { return };
+        let mut retries = PROBE_RETRY.begin();
         while let Err(error) = self.probe(uri).await {
             let is_first = std::mem::replace(&mut *self.problem.lock(), error.to_string()).is_empty();
             if is_first {
                 tracing::error!(%uri, %error, "cannot use --archival-uri; will retry");
             }
-            sleep(PROBE_PAUSE).await;
+            retries.pause().await;
         }
         self.problem.lock().clear();
         tracing::info!(%uri, "the default archival URI is usable");
@@ -189,44 +190,48 @@ impl ArchiveLocations {
     /// Writes an object, and has the other members read it.
     async fn check_members(&self, store: &Store) -> Result<()> {
         let view = self.router.meta();
-        let others: Vec<_> = view.present_members().filter(|member| member.node_id != self.router.node_id()).collect();
+        let others: Vec<u64> = view.present_nodes().filter(|node| *node != self.router.node_id()).collect();
         if others.is_empty() {
             return Ok(());
         }
         let key = format!("{}.check", new_id(&*self.entropy));
         store.put(&key, Bytes::from_static(b"check")).await.map_err(unusable)?;
-        let mut checks = Vec::new();
-        for member in others {
-            checks.push(self.check_member(member, store.uri(), &key));
-        }
-        let outcomes = join_all(checks).await;
+        let Responses { by_node, silent } =
+            ask_members(others, |node| self.check_member(node, store.uri(), &key)).await;
         // A leftover object does no harm.
         drop(store.delete(&key).await);
-        let responded: Vec<bool> = outcomes.into_iter().collect::<Result<_>>()?;
         // A minority may be down. Those members report their problem when they first archive.
-        let (checked, members) = (1 + responded.iter().filter(|responded| **responded).count(), 1 + responded.len());
+        let (checked, members) = (1 + by_node.len(), 1 + by_node.len() + silent.len());
+        by_node.into_values().collect::<Result<()>>()?;
+        if !silent.is_empty() {
+            tracing::info!(uri = %store.uri(), ?silent, "some members did not check an archival URI");
+        }
         if 2 * checked <= members {
-            return Err(unavailable(&format!("only {checked} of {members} nodes could check the archival URI; retry")));
+            return Err(unavailable(&format!(
+                "only {checked} of {members} nodes could check the archival URI, because {} did not respond; retry",
+                name_nodes(silent.keys())
+            )));
         }
         Ok(())
     }
 
-    /// Has a member read an object. Returns `false` if the member does not respond.
-    async fn check_member(&self, member: &Member, uri: &BlobUri, key: &str) -> Result<bool> {
+    /// Has a member read an object. Returns its verdict, or why it gave none.
+    async fn check_member(&self, node: u64, uri: &BlobUri, key: &str) -> std::result::Result<Result<()>, String> {
         let check = request::Kind::CheckArchive(CheckArchive { uri: uri.to_string(), key: key.to_owned() });
-        let (node, name) = (member.node_id, &member.name);
+        let name = self.router.meta().member(node).map(|member| member.name.clone()).unwrap_or_default();
         match self.router.peers().ask(node, check, Instant::now() + MEMBER_TIMEOUT).await {
             Ok(Some(response::Kind::Failed(rejection))) if rejection.code == reply::code::NOT_FOUND => {
-                Err(unusable(format!(
+                Ok(Err(unusable(format!(
                     "node {node} ({name}) does not see what node {} writes to {uri}. A cluster of several nodes needs \
                      shared storage: use an object store, or a directory that every node mounts at the same path",
                     self.router.node_id()
-                )))
+                ))))
             }
             Ok(Some(response::Kind::Failed(rejection))) if rejection.code == reply::code::FAILED_PRECONDITION => {
-                Err(unusable(format!("on node {node} ({name}): {}", rejection.message)))
+                Ok(Err(unusable(format!("on node {node} ({name}): {}", rejection.message))))
             }
-            outcome => Ok(matches!(outcome, Ok(Some(response::Kind::Done(_))))),
+            Ok(Some(response::Kind::Done(_))) => Ok(Ok(())),
+            other => Err(reason_of(other)),
         }
     }
 }

@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
+use bristlecone_objects::OutageRetry;
 use bristlecone_proto::backup::{Chunk, GroupBase, GroupPosition, LogSegment, Point};
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
@@ -25,8 +24,7 @@ use super::{CHUNK_BYTES, Error, PointRef, Progress, Repository};
 const FAULTS_MAX: usize = 1_000;
 const CONCURRENT_OBJECTS: usize = 16;
 /// A brief outage must not discard a long verification.
-const RETRY: RetryPolicy =
-    RetryPolicy::exponential("backup_read", Duration::from_secs(2), Duration::from_secs(10)).with_attempts(5);
+const OUTAGE_MAX: Duration = Duration::from_secs(25);
 
 /// The memory and bandwidth that a verification may use. The default suits a process that does nothing else.
 #[derive(Debug, Clone, Copy)]
@@ -116,10 +114,6 @@ impl Repository {
             Error::Store(_) => Err(error),
             fault => Ok(Verified { faults: vec![fault], fault_count: 1, ..Verified::default() }),
         })
-    }
-
-    async fn get_with_retries(&self, key: &str) -> Result<Bytes, Error> {
-        RETRY.begin().run(|| self.get(key), |error| matches!(error, Error::Store(_))).await
     }
 }
 
@@ -290,14 +284,15 @@ impl Verifier {
         let largest = parts.iter().map(Part::stored_bytes).fold(1, u64::max);
         let concurrency = ((fetched_bytes as u64 / largest) as usize).clamp(1, CONCURRENT_OBJECTS);
 
-        let (repository, mut allowed) = (self.repository.clone(), Instant::now());
+        let (mut repository, mut allowed) = (self.repository.clone(), Instant::now());
+        repository.store = repository.store.with_outage_retry(OutageRetry::new(OUTAGE_MAX, |_, _| ()));
         let fetches = stream::iter(parts).map(move |part| {
             let micros = part.stored_bytes().saturating_mul(1_000_000).checked_div(bytes_per_second);
             allowed = allowed.max(Instant::now()) + Duration::from_micros(micros.unwrap_or(0));
             let repository = repository.clone();
             async move {
                 sleep_until(allowed).await;
-                (repository.get_with_retries(part.key()).await, part)
+                (repository.get(part.key()).await, part)
             }
         });
         let (repository, progress) = (self.repository.clone(), self.progress.clone());

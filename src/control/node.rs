@@ -17,7 +17,7 @@ use bristlecone_base::tls::ServerTls;
 use bristlecone_engine::matching::Queues;
 use bristlecone_engine::metadata::placement::BASE_IDLE_MAX;
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
-use bristlecone_engine::routing::errors::{peer_failure, unavailable};
+use bristlecone_engine::routing::errors::{peer_failure, reason_of, unavailable};
 use bristlecone_engine::routing::{Result, Router};
 use bristlecone_engine::shard::Quotas;
 use bristlecone_machine::reply;
@@ -161,23 +161,31 @@ impl ClusterControl {
 
     /// Returns the status of any member, or `None` if it does not respond within `time`.
     pub async fn status_of(&self, node_id: u64, time: Duration) -> Option<StatusReply> {
-        self.ask_status(node_id, StatusRequest::default(), time).await
+        self.ask_status(node_id, StatusRequest::default(), time).await.ok()
     }
 
     /// Like [`ClusterControl::status_of`], for several members at once.
     pub fn statuses_of(&self, nodes: Vec<u64>, time: Duration) -> BoxFuture<'_, Responses<StatusReply>> {
-        ask_members(nodes, |node| self.status_of(node, time))
+        ask_members(nodes, |node| self.ask_status(node, StatusRequest::default(), time))
     }
 
     /// Like [`ClusterControl::status_of`], with the additions that `request` asks for.
-    pub async fn ask_status(&self, node_id: u64, request: StatusRequest, time: Duration) -> Option<StatusReply> {
+    ///
+    /// # Errors
+    /// Why the member did not respond.
+    pub async fn ask_status(
+        &self,
+        node_id: u64,
+        request: StatusRequest,
+        time: Duration,
+    ) -> std::result::Result<StatusReply, String> {
         if node_id == self.info.node_id {
-            return Some(self.serve_status(request));
+            return Ok(self.serve_status(request));
         }
         let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(request)) };
-        match self.router.peers().call(node_id, request, time).await.ok()?.kind {
-            Some(response::Kind::Status(status)) => Some(status),
-            _ => None,
+        match self.router.peers().call(node_id, request, time).await.map(|response| response.kind) {
+            Ok(Some(response::Kind::Status(status))) => Ok(status),
+            other => Err(reason_of(other)),
         }
     }
 
@@ -304,8 +312,9 @@ impl ClusterControl {
     pub async fn transfer_leader(&self, group_id: u64, to: u64, deadline: Instant) -> Result<()> {
         self.router.metadata().lost_quorums().check(group_id)?;
         // Ask the target, because this node may have no replica.
-        let report = self.status_of(to, deadline.saturating_duration_since(Instant::now())).await;
-        let report = report.ok_or_else(|| unavailable(&format!("node {to} does not respond")))?;
+        let time = deadline.saturating_duration_since(Instant::now());
+        let report = self.ask_status(to, StatusRequest::default(), time).await;
+        let report = report.map_err(|reason| unavailable(&format!("node {to} does not respond: {reason}")))?;
         let replica = report.groups.iter().find(|replica| replica.group_id == group_id);
         let leader = replica.map(|replica| replica.leader).filter(|leader| *leader != 0);
         let Some(leader) = leader else { return Err(unavailable(&format!("group {group_id} has no leader; retry"))) };

@@ -42,7 +42,6 @@ pub mod validate;
 pub mod versioning;
 pub mod workflow;
 
-use alloc::format;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
@@ -112,8 +111,7 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
     };
     let quarantined = entity.record.as_ref().map_or("", |record| &record.quarantined);
     if !quarantined.is_empty() && Properties::of(input).class != Class::EndsQuarantine {
-        let message = format!("the workflow is quarantined: {quarantined}");
-        return Step::unchanged(reply::rejected(reply::failed_precondition(message)));
+        return Step::unchanged(reply::rejected(reply::quarantined(quarantined)));
     }
     let Some(origin) = input.internal_origin() else {
         let principal = input.origin.as_ref().and_then(|origin| origin.principal.as_deref());

@@ -7,6 +7,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 
 use bristlecone_proto::Name;
+pub use bristlecone_proto::entity::rejection::Cause;
 use bristlecone_proto::entity::{Done, Rejection, Reply, reply};
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_proto::temporal::api::errordetails::v1 as errordetails;
@@ -65,19 +66,41 @@ pub fn not_understood(what: &str) -> Rejection {
 
 /// Returns whether a rejection may be due to an election or overload, so that the same request can succeed later.
 pub fn is_transient(rejection: &Rejection) -> bool {
-    matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
+    is_unavailable(rejection) || rejection.code == code::RESOURCE_EXHAUSTED
+}
+
+/// Like [`is_transient`], but without overload and limits, for callers that must pass those on at once.
+pub fn is_unavailable(rejection: &Rejection) -> bool {
+    matches!(rejection.code, code::UNAVAILABLE | code::DEADLINE_EXCEEDED)
 }
 
 /// Returns a rejection without a typed detail.
 pub fn plain(code: i32, message: impl Into<String>) -> Rejection {
-    Rejection { code, message: message.into(), detail: None }
+    Rejection { code, message: message.into(), ..Rejection::default() }
+}
+
+/// Returns a rejection that our own code recognizes by its cause.
+pub fn caused_by(cause: Cause, message: impl Into<String>) -> Rejection {
+    let code = match cause {
+        Cause::Unspecified => code::INTERNAL,
+        Cause::QuorumLost => code::UNAVAILABLE,
+        Cause::Quarantined | Cause::StaleConflictToken | Cause::Misrouted | Cause::VersionNotInQueue => {
+            code::FAILED_PRECONDITION
+        }
+    };
+    Rejection { cause: cause.into(), ..plain(code, message) }
+}
+
+/// Returns `FAILED_PRECONDITION` for an entity that is in quarantine.
+pub fn quarantined(reason: &str) -> Rejection {
+    caused_by(Cause::Quarantined, format!("the workflow is quarantined: {reason}"))
 }
 
 /// Returns a rejection with a typed detail.
 pub fn with_detail<M: Name>(code: i32, message: impl Into<String>, detail: &M) -> Rejection {
     let value = detail.encode_to_vec();
     let type_url = format!("type.googleapis.com/{}", M::full_name());
-    Rejection { code, message: message.into(), detail: Some(Any { type_url, value }) }
+    Rejection { code, message: message.into(), detail: Some(Any { type_url, value }), ..Rejection::default() }
 }
 
 /// Returns an `INVALID_ARGUMENT` rejection.
@@ -166,7 +189,7 @@ pub fn multi_operation(operations: [Option<Rejection>; 2]) -> Rejection {
     let fails = |code: &i32| *code != code::ABORTED;
     let code = operations.iter().flatten().map(|rejection| rejection.code).find(fails).unwrap_or(code::ABORTED);
     let statuses = operations.into_iter().map(|rejection| match rejection {
-        Some(Rejection { code, message, detail }) => {
+        Some(Rejection { code, message, detail, .. }) => {
             OperationStatus { code, message, details: detail.into_iter().collect() }
         }
         None => OperationStatus::default(),

@@ -403,7 +403,11 @@ fn check_fields(
 /// Rejects a stale conflict token. An update without a token is unconditional.
 fn check_token(token: &[u8], current: i64) -> Result<(), Rejection> {
     let known = token.first_chunk().map_or(0, |bytes| i64::from_be_bytes(*bytes));
-    if known == 0 || known == current { Ok(()) } else { Err(reply::failed_precondition("mismatched conflict token")) }
+    if known == 0 || known == current {
+        Ok(())
+    } else {
+        Err(reply::caused_by(reply::Cause::StaleConflictToken, "mismatched conflict token"))
+    }
 }
 
 fn conflict_token(token: i64) -> Bytes {

@@ -28,8 +28,6 @@ use crate::reply;
 pub const UNVERSIONED: &str = "__unversioned__";
 /// The key version of a first workflow task that asked for the ramping version. No version has this form.
 pub const RAMPING_KEY: &str = "__ramping__";
-/// The message of the rejection that [`is_misrouted`] recognizes. It never leaves the shard.
-pub(crate) const MISROUTED: &str = "the worker's deployment version may not start this task now";
 
 /// The versions that receive a set of tasks. The default sends all of them to unversioned workers.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -89,7 +87,7 @@ impl Route {
 
 /// Returns whether a task's claim was rejected only because the poll's version may not start the task now.
 pub fn is_misrouted(rejection: &Rejection) -> bool {
-    rejection.code == reply::code::FAILED_PRECONDITION && rejection.message == MISROUTED
+    rejection.cause() == reply::Cause::Misrouted
 }
 
 /// Formats a version as `name:build`.

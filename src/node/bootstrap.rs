@@ -8,13 +8,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_proto::node::{BootstrapSettings, JoinReply, meta_call};
 use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity, RestoredData};
 use bristlecone_raft::Groups;
 use bristlecone_storage::log::Log;
 use bristlecone_transport::Peers;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::config::{NodeConfig, Role};
 use super::discovery::{self, Found};
@@ -29,7 +30,7 @@ use super::second_cluster::{self, Callers};
 
 /// Timeout of one attempt to commit the initial metadata.
 const INITIALIZE_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY: RetryPolicy = RetryPolicy::constant("cluster_initialization", Duration::from_millis(100));
 
 /// The components of a node that has no identity yet.
 #[derive(Debug, Clone, Copy)]
@@ -226,7 +227,7 @@ pub(super) async fn finish_founding(
 
 /// Asks the meta group's leader to write the initial metadata; never returns.
 async fn keep_initializing(meta: &Meta, founding: &Founding) {
-    let mut leadership = meta.group().leadership();
+    let (mut leadership, mut retries) = (meta.group().leadership(), RETRY.begin());
     loop {
         // The call would poll for a leader by itself, but that would delay the start of a single node.
         drop(timeout(INITIALIZE_TIMEOUT, leadership.wait_for(|now| now.leader.is_some())).await);
@@ -234,7 +235,7 @@ async fn keep_initializing(meta: &Meta, founding: &Founding) {
         if let Err(rejection) = meta.call(call, Instant::now() + INITIALIZE_TIMEOUT).await {
             tracing::info!(reason = rejection.message, "failed to write the initial metadata; will retry");
         }
-        sleep(RETRY_PAUSE).await;
+        retries.pause().await;
     }
 }
 

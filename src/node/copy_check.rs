@@ -17,6 +17,7 @@ use anyhow::bail;
 use bristlecone_base::node_health::Health;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_proto::node::Refusal;
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_transport::{Peers, ProbeResult};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -29,7 +30,7 @@ use super::identity::removed_message;
 /// Timeout of a probe. An address that drops packets delays startup by this much.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between probes while startup waits for [`DUPLICATE_CONFIRM_TIME`] or [`FORMER_ADDRESS_WAIT`].
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const WAIT_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long another process with this node's id must stay connected to a member before it counts as alive. The
 /// connection of a dead process times out after two seconds.
 const DUPLICATE_CONFIRM_TIME: Duration = Duration::from_secs(6);
@@ -107,12 +108,12 @@ impl CopyCheck {
                 _ if self.running_since.is_some() => {}
                 _ => return Ok(()),
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(WAIT_PROBE_INTERVAL).await;
         }
     }
 
     /// Keeps probing while the node runs, and reports to `fatal` if it turns out to be a copy.
-    pub async fn watch(mut self, health: Arc<Health>, fatal: UnboundedSender<String>) {
+    pub async fn watch(mut self, health: Arc<Health>, fatal: UnboundedSender<FatalError>) {
         loop {
             let is_established = health.is_caught_up();
             if is_established {
@@ -121,7 +122,7 @@ impl CopyCheck {
             let survey = self.survey(is_established).await;
             if let Some(reason) = self.exit_reason(&survey, health.is_caught_up()) {
                 // The receiver is gone if the node is already stopping.
-                drop(fatal.send(reason));
+                drop(fatal.send(FatalError::other(reason)));
                 return;
             }
             sleep(if is_established { STEADY_PROBE_INTERVAL } else { STARTUP_PROBE_INTERVAL }).await;

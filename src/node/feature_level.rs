@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_control::node::LocalLevels;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
@@ -19,15 +20,13 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics::gauge;
 use parking_lot::Mutex;
-use tokio::time::sleep;
 
 use super::config::NodeConfig;
 use super::env::Env;
 use super::identity::DataDir;
 use super::reconciler::ReconcilerContext;
 
-/// Timeout of one attempt to correct the member record or the lock, and the pause after it.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY: RetryPolicy = RetryPolicy::constant("feature_level_lock", Duration::from_secs(2));
 
 /// The levels of a process and its data directory.
 #[derive(Debug)]
@@ -124,7 +123,7 @@ pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>) {
         // The identity file was restored from an older copy.
         if let Err(rejection) = levels.lock(level).await {
             tracing::debug!(reason = rejection.message, "failed to lock the data directory; will retry");
+            RETRY.begin().pause().await;
         }
-        sleep(RETRY_INTERVAL).await;
     }
 }

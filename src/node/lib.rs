@@ -48,6 +48,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Groups;
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::vfs::RealVfs;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
@@ -86,7 +87,7 @@ pub struct Node {
     config: NodeConfig,
     reconciler: Arc<reconciler::ReconcilerContext>,
     cluster_id: String,
-    fatal: mpsc::UnboundedReceiver<String>,
+    fatal: mpsc::UnboundedReceiver<FatalError>,
     http_address: Option<SocketAddr>,
     console_address: Option<SocketAddr>,
     metrics_address: Option<SocketAddr>,
@@ -100,7 +101,7 @@ pub enum Ending {
     /// It is being removed from the cluster. The caller should run [`Node::stop`].
     Retired,
     /// It failed for the given reason, and its tasks must be stopped at once.
-    Failed(String),
+    Failed(FatalError),
     /// Its state store is damaged. Its tasks must be stopped at once, and the next start repairs the store.
     Restart(Restart),
 }
@@ -213,22 +214,31 @@ impl Node {
     /// Waits until the node fails, needs a repair, or is asked to stop because it is being removed.
     pub async fn ending(&mut self) -> Ending {
         let health = &self.reconciler.health;
-        let reason = tokio::select! {
+        let error = tokio::select! {
             biased;
-            reason = failure(&mut self.fatal, &self.env) => reason,
-            reason = repair::damaged(&self.env, &self.reconciler) => reason,
+            error = failure(&mut self.fatal, &self.env) => error,
+            reason = repair::damaged(&self.env, &self.reconciler) => FatalError::other(reason),
             () = health.retirement_requested() => return Ending::Retired,
         };
-        repair::after_failure(self, reason)
+        repair::after_failure(self, error)
     }
 }
 
-/// Waits for a fatal error and returns its description.
-async fn failure(fatal: &mut mpsc::UnboundedReceiver<String>, env: &Env) -> String {
+/// Waits for a fatal error.
+async fn failure(fatal: &mut mpsc::UnboundedReceiver<FatalError>, env: &Env) -> FatalError {
     tokio::select! {
         // Prefer the fatal error. A storage failure also ends tasks, and it explains more than the end of a task.
         biased;
-        Some(reason) = fatal.recv() => reason,
-        reason = env.tasks.failed() => reason,
+        Some(error) = fatal.recv() => error,
+        reason = env.tasks.failed() => FatalError::other(reason),
     }
+}
+
+/// Flattens an error and its causes into one message, and keeps whether one of them is a full disk.
+fn flatten(error: &anyhow::Error) -> FatalError {
+    let is_disk_full = error.chain().any(|cause| {
+        bristlecone_storage::fatal::is_disk_full(cause)
+            || cause.downcast_ref().is_some_and(bristlecone_raft::Error::is_disk_full)
+    });
+    FatalError { message: format!("{error:#}"), is_disk_full }
 }

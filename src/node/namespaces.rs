@@ -76,7 +76,7 @@ pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta, frontend: Fronte
 /// `ALREADY_EXISTS` means that an earlier attempt or a client created the namespace first, and there may still be more
 /// to do.
 fn is_retryable(rejection: &Rejection) -> bool {
-    matches!(rejection.code, code::UNAVAILABLE | code::DEADLINE_EXCEEDED | code::ALREADY_EXISTS)
+    bristlecone_machine::reply::is_unavailable(rejection) || rejection.code == code::ALREADY_EXISTS
 }
 
 async fn ensure_one(ctx: &NamespaceContext, requested: &RequestedNamespace) -> Result<(), Rejection> {

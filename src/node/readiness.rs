@@ -150,7 +150,7 @@ fn one_way_link(ctx: &ReconcilerContext, reports: &Responses<StatusReply>) -> Op
         |node| !ctx.clocks.declines_leadership(node) || (ctx.peers.cannot_dial(node) && is_dialled_by_others(node));
     let mut ready = reports.by_node.iter().filter(|(_, report)| report.node.as_ref().is_some_and(|peer| peer.ready));
     ready.find_map(|(node, _)| link_fault(ctx, *node)).or_else(|| {
-        let node = reports.silent.iter().find(|node| is_reached_by(ctx, **node) && works(**node))?;
+        let node = reports.silent.keys().find(|node| is_reached_by(ctx, **node) && works(**node))?;
         Some(format!("it gets no response from node {node}, which is running"))
     })
 }

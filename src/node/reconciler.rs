@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::node_health::{Clocks, Disk, Health, clocks, stall};
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_control::node::ClusterControl;
 use bristlecone_engine::matching::Queues;
 use bristlecone_engine::metadata::{Meta, MetaView, placement};
@@ -26,6 +27,7 @@ use bristlecone_proto::node::{MetaCall, Notice, Refusal, Request, StopPhase, met
 use bristlecone_proto::record::Member;
 use bristlecone_proto::record::member::State;
 use bristlecone_raft::{Group, Groups};
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::runtime::{interval, next_tick};
 use bristlecone_transport::{Peers, ProbeResult};
 use parking_lot::Mutex;
@@ -38,6 +40,8 @@ use super::identity::removed_message;
 
 /// Interval between reconciliation passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
+/// For a step that has failed.
+const RETRY: RetryPolicy = RetryPolicy::constant("reconciliation", PASS_INTERVAL);
 /// The longest rest between two passes that find nothing to do.
 const REST_MAX: Duration = Duration::from_secs(10);
 /// Timeout of one reconciliation step.
@@ -80,7 +84,7 @@ pub(super) fn spawn(
     env: &Env,
     me: Member,
     seeds: Vec<String>,
-    fatal: &UnboundedSender<String>,
+    fatal: &UnboundedSender<FatalError>,
 ) {
     let tasks = env.tasks.clone();
     tasks.spawn_service("clock broadcast", broadcast_clock_periodically(ctx.clone()));
@@ -339,13 +343,13 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
                 }
             }
         }
-        tokio::time::sleep(PASS_INTERVAL).await;
+        RETRY.begin().pause().await;
     }
 }
 
 /// Stops this node if the cluster has removed it, because its id must not be used again. It waits for two consecutive
 /// checks, so that the response to a removal requested through this node is sent first.
-async fn exit_if_removed(ctx: Arc<ReconcilerContext>, fatal: UnboundedSender<String>) {
+async fn exit_if_removed(ctx: Arc<ReconcilerContext>, fatal: UnboundedSender<FatalError>) {
     let mut ticker = interval(REMOVAL_CHECK_INTERVAL);
     let mut seen = 0;
     loop {
@@ -358,7 +362,7 @@ async fn exit_if_removed(ctx: Arc<ReconcilerContext>, fatal: UnboundedSender<Str
         seen = if known || is_rejected_as_removed(&ctx, &view).await { seen + 1 } else { 0 };
         if seen == 2 {
             // The receiver is gone if the node is already stopping.
-            drop(fatal.send(removed_message(ctx.me)));
+            drop(fatal.send(FatalError::other(removed_message(ctx.me))));
             return;
         }
     }

@@ -19,6 +19,7 @@ use bristlecone_engine::metadata::{META_GROUP, MetaObserver};
 use bristlecone_engine::shard::Quotas;
 use bristlecone_proto::{FeatureLevels, record};
 use bristlecone_raft::{Env as RaftEnv, Groups, RaftConfig};
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::log::{Expect, Log, LogError, LogOptions};
 use bristlecone_transport::{Identity, Peers, Policy};
 use parking_lot::RwLock;
@@ -58,8 +59,8 @@ struct Identified {
     log: Log,
     observer: Arc<MetaObserver>,
     copy_check: copy_check::CopyCheck,
-    fatal_sender: mpsc::UnboundedSender<String>,
-    fatal: mpsc::UnboundedReceiver<String>,
+    fatal_sender: mpsc::UnboundedSender<FatalError>,
+    fatal: mpsc::UnboundedReceiver<FatalError>,
 }
 
 pub(super) async fn run(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Node> {
@@ -75,7 +76,7 @@ pub(super) async fn run(ports: Ports, config: NodeConfig, env: Env) -> anyhow::R
         let repairer = repair::Repairer { config, env, repairable, ports, peers, server, view, node_id };
         return Err(tokio::select! {
             biased;
-            reason = failure(&mut fatal, env) => anyhow::anyhow!(reason),
+            error = failure(&mut fatal, env) => error.into(),
             outcome = repairer.run(raft) => outcome,
         });
     }
@@ -286,7 +287,7 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     env.tasks.spawn(copy_check.watch(Arc::clone(health), fatal_sender.clone()));
     tokio::select! {
         biased;
-        reason = failure(&mut fatal, &env) => anyhow::bail!(reason),
+        error = failure(&mut fatal, &env) => return Err(error.into()),
         founded = bootstrap::finish_founding(&ports, meta, &levels, &identity) => founded?,
     }
     let (listeners, collector) = ports.finish_startup();
@@ -344,7 +345,7 @@ async fn open_log(
     config: &NodeConfig,
     env: &Env,
     startup: &bootstrap::Startup,
-    fatal: &mpsc::UnboundedSender<String>,
+    fatal: &mpsc::UnboundedSender<FatalError>,
 ) -> anyhow::Result<Log> {
     let options = match (&env.tuning, &config.data_dir) {
         (Some(tuning), _) => tuning.log,
@@ -371,7 +372,9 @@ async fn open_log(
         other => other.into(),
     })?;
     let fatal = fatal.clone();
-    log.on_poisoned(Box::new(move |error| drop(fatal.send(format!("the log cannot be written: {error}")))));
+    log.on_poisoned(Box::new(move |error| {
+        drop(fatal.send(FatalError::of(error).context("the log cannot be written")))
+    }));
     Ok(log)
 }
 

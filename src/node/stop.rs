@@ -74,7 +74,7 @@ impl Node {
         let Self { env, reconciler: ctx, mut fatal, service, running, .. } = self;
         let flushed_by = tokio::select! {
             biased;
-            reason = failure(&mut fatal, &env) => return Err(reason),
+            error = failure(&mut fatal, &env) => return Err(error.message),
             by = drain(&ctx, &env, &service, running, delay) => by,
         };
         if let Some(audit) = &service.frontend().guard().audit {

@@ -26,6 +26,7 @@ use bristlecone_engine::routing::{
 };
 use bristlecone_engine::shard::{ShardContext, Shards, TestClock};
 use bristlecone_raft::Groups;
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_transport::Peers;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -57,7 +58,7 @@ pub(super) struct Foundation {
     pub peers: Peers,
     pub view: watch::Receiver<Arc<MetaView>>,
     /// Receives the reason when the node has to stop.
-    pub fatal: mpsc::UnboundedSender<String>,
+    pub fatal: mpsc::UnboundedSender<FatalError>,
 }
 
 /// The top-level components, none of which is running yet.

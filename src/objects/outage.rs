@@ -1,4 +1,4 @@
-//! Waiting for a store that is unavailable, for commands that have no later round in which to try again.
+//! Waiting for a store that is unavailable, for callers that have no later round in which to try again.
 
 use std::time::Duration;
 
@@ -9,7 +9,11 @@ use tokio::time::Instant;
 use super::Error;
 
 const RETRY: RetryPolicy =
-    RetryPolicy::exponential("object_store_outage", Duration::from_millis(500), Duration::from_secs(10));
+    RetryPolicy::exponential("object_store_outage", Duration::from_millis(200), Duration::from_secs(10));
+/// Even the shortest limit bridges a dropped connection, as a store without an [`OutageRetry`] does.
+const LIMIT_MIN: Duration = Duration::from_millis(600);
+/// The failures of a call that are not yet reported as an outage.
+const UNREPORTED_FAILURES: u32 = 2;
 /// The shortest time between two reports, however many calls are waiting.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -24,7 +28,7 @@ pub struct OutageRetry {
 impl OutageRetry {
     /// Retries each call for up to `limit`. Meanwhile, `report` gets the error and the time that is left.
     pub fn new(limit: Duration, report: fn(&Error, Duration)) -> Self {
-        Self { limit, report, reported: Mutex::default() }
+        Self { limit: limit.max(LIMIT_MIN), report, reported: Mutex::default() }
     }
 
     /// Repeats `attempt` while the store is unavailable.
@@ -32,11 +36,14 @@ impl OutageRetry {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let mut retries = RETRY.with_time_limit(self.limit).begin();
+        let (mut retries, mut failures) = (RETRY.with_time_limit(self.limit).begin(), 0);
         loop {
             match attempt().await {
                 Err(error @ Error::Unavailable(_)) if retries.has_next() => {
-                    self.report_if_due(&error, retries.time_left());
+                    failures += 1;
+                    if failures > UNREPORTED_FAILURES {
+                        self.report_if_due(&error, retries.time_left());
+                    }
                 }
                 outcome => return outcome,
             }

@@ -109,9 +109,10 @@ impl Store {
         Self { uri: self.uri.join(&dir), dir: format!("{}{dir}", self.dir), ..self.clone() }
     }
 
-    /// Makes the calls to this store and its children wait for the end of an outage.
+    /// Makes the calls to this store and its children wait for the end of an outage, instead of retrying briefly. It
+    /// has no effect if they do so already, so the limit of the outermost caller applies.
     pub fn with_outage_retry(self, retry: OutageRetry) -> Self {
-        Self { outage_retry: Some(Arc::new(retry)), ..self }
+        Self { outage_retry: self.outage_retry.or_else(|| Some(Arc::new(retry))), ..self }
     }
 
     /// Creates or replaces an object, atomically and durably.
@@ -296,8 +297,8 @@ impl Store {
     {
         let began = Instant::now();
         let outcome = match &self.outage_retry {
-            Some(outage) => outage.run(|| self.retry(&attempt)).await,
-            None => self.retry(&attempt).await,
+            Some(outage) => outage.run(|| self.in_turn(&attempt)).await,
+            None => self.in_turn(|| RETRY.begin().run(&attempt, |error| matches!(error, Error::Unavailable(_)))).await,
         };
         let (scheme, name) = (self.uri.scheme().as_str(), operation.label());
         let result = outcome.as_ref().map_or_else(Error::label, |_| "ok");
@@ -315,15 +316,15 @@ impl Store {
         })
     }
 
-    /// Waits for a turn, and retries attempts that fail quickly.
-    async fn retry<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
+    /// Waits until fewer than [`CALLS_MAX`] calls are in flight, and then runs `work`.
+    async fn in_turn<T, F>(&self, work: impl FnOnce() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
         let Ok(Ok(_turn)) = timeout(REQUEST_TIMEOUT, self.turns.acquire()).await else {
             return Err(Error::Unavailable(format!("the store is slow: {CALLS_MAX} earlier calls have not finished")));
         };
-        RETRY.begin().run(attempt, |error| matches!(error, Error::Unavailable(_))).await
+        work().await
     }
 
     fn count_bytes(&self, operation: Operation, bytes: u64) {

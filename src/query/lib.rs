@@ -84,6 +84,14 @@ pub enum FilterError {
     Invalid(String),
 }
 
+impl FilterError {
+    /// Describes a syntax error without the words `malformed SQL query`, which Temporal omits in some calls.
+    pub fn syntax_error(&self) -> Option<String> {
+        let Self::Malformed { reason, position, near, help } = self else { return None };
+        Some(format!("{reason} at position {position}{near}{help}"))
+    }
+}
+
 impl Filter {
     /// Parses a user's query for workflows. `custom` maps the namespace's custom search attributes to their
     /// `IndexedValueType`. Internal executions are excluded unless the query mentions [`NAMESPACE_DIVISION`].

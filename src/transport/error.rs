@@ -1,5 +1,6 @@
 //! Errors of messages between nodes, grouped by what the sender can do about them.
 
+use bristlecone_proto::node::response;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::frame::Kind;
@@ -89,6 +90,15 @@ impl Fault {
             2 => PeerError::Refused(message),
             _ => PeerError::Failed(message),
         }
+    }
+}
+
+/// Says why a call to a member did not return the expected response.
+pub fn reason_of(outcome: Result<Option<response::Kind>, PeerError>) -> String {
+    match outcome {
+        Ok(Some(response::Kind::Failed(rejection))) => rejection.message,
+        Ok(_) => "unexpected response".to_string(),
+        Err(error) => error.to_string(),
     }
 }
 

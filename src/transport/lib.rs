@@ -38,7 +38,7 @@ mod serve;
 mod stream;
 pub mod tls;
 
-pub use error::PeerError;
+pub use error::{PeerError, reason_of};
 pub use handshake::{Identity, PeerIdentity, Policy};
 pub use history::Addresses;
 pub use lane::Lane;

@@ -39,7 +39,7 @@ use super::peer_state::PeerState;
 use super::peers::Change;
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
 use super::stream::{ConnectionError, FrameReader, PING_AFTER};
-use super::tls::{LINGER, PeerTls, WITHDRAWN};
+use super::tls::{LINGER, PeerTls};
 
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Used without jitter, because all callers of a link share one dial.
@@ -225,8 +225,8 @@ impl Link {
                     self.context.emit(self.lane, Change::Lost(self.peer_state.node_id));
                     let peer = self.peer_state.node_id;
                     tracing::debug!(peer, lane = ?self.lane, "outbound connection closed: {error}");
-                    let was_stable =
-                        connected.elapsed() >= STABLE_AFTER || matches!(error, ConnectionError::Superseded(_));
+                    let was_stable = connected.elapsed() >= STABLE_AFTER
+                        || matches!(error, ConnectionError::Superseded(_) | ConnectionError::Withdrawn);
                     failures = if was_stable { 0 } else { failures + 1 };
                     PeerError::NotSent(error.to_string())
                 }
@@ -269,7 +269,7 @@ impl Link {
             why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
             error = proof.withdrawn() => error,
         };
-        if error == WITHDRAWN && self.lane == Lane::Calls {
+        if error == ConnectionError::Withdrawn && self.lane == Lane::Calls {
             let finish = async {
                 writer.flush().await?;
                 writer.close().await;

@@ -35,7 +35,7 @@ use super::peer_state::{LaneGuard, PeerState, Process};
 use super::peers::Peers;
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
 use super::stream::{ConnectionError, FrameReader, PING_AFTER};
-use super::tls::{LINGER, WITHDRAWN};
+use super::tls::LINGER;
 
 /// Memory charged for the task that serves a request, in addition to the request itself.
 const TASK_BYTES: usize = 8 << 10;
@@ -131,7 +131,7 @@ async fn serve_connection(
         error = superseded => error,
         error = proof.withdrawn() => error,
     };
-    if error == WITHDRAWN && lane == Lane::Calls && peer_state.is_some() {
+    if error == ConnectionError::Withdrawn && lane == Lane::Calls && peer_state.is_some() {
         writer.close().await;
         drop(tokio::time::timeout(LINGER, session.read_last_notices(&mut reader)).await);
     }

@@ -57,6 +57,9 @@ pub(super) enum ConnectionError {
     UnexpectedFrame(Kind),
     #[error("{0}")]
     Superseded(&'static str),
+    /// This node's credentials have changed.
+    #[error("the peer's CA, key or join token is no longer accepted")]
+    Withdrawn,
 }
 
 impl ConnectionError {
@@ -64,7 +67,7 @@ impl ConnectionError {
     pub(super) fn is_violation(&self) -> bool {
         match self {
             Self::Frame(_) | Self::UnexpectedFrame(_) | Self::InvalidHello(_) => true,
-            Self::Closed | Self::Io(_) | Self::Silent | Self::Stalled | Self::Superseded(_) => false,
+            Self::Closed | Self::Io(_) | Self::Silent | Self::Stalled | Self::Superseded(_) | Self::Withdrawn => false,
         }
     }
 }

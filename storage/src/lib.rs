@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod fatal;
 pub mod log;
 pub mod planted;
 pub mod runtime;

@@ -280,7 +280,7 @@ impl SimNode {
             let is_retired = tokio::select! {
                 biased;
                 ending = node.ending() => match ending {
-                    Ending::Failed(why) => return drop(events.send(NodeEvent::Ended(this.number, why))),
+                    Ending::Failed(why) => return drop(events.send(NodeEvent::Ended(this.number, why.message))),
                     Ending::Restart(restart) => {
                         this.state.lock().wants_restart = true;
                         return drop(events.send(NodeEvent::Ended(this.number, restart.to_string())));

@@ -453,18 +453,6 @@ fn quoted_examples_match_their_files() {
     assert_none(found);
 }
 
-/// Temporal may reword an error in any release, so the texts that decisions depend on must be easy to find.
-#[test]
-fn error_texts_of_temporal_are_matched_in_one_module() {
-    let calls_temporal = |name: &str| name.starts_with("src/migrate/") || name.starts_with("src/cli/migrate/");
-    let matches_text = |text: &str| {
-        let tests = [".contains(", ".starts_with(", ".ends_with(", " == ", " != "];
-        tests.iter().any(|test| [".message", ".message()"].iter().any(|it| text.contains(&format!("{it}{test}"))))
-    };
-    let found = sources().into_iter().filter(|(name, text)| calls_temporal(name) && matches_text(text));
-    assert_eq!(found.map(|(name, _)| name).collect::<Vec<_>>(), ["src/migrate/temporal/errors.rs"]);
-}
-
 /// Code must ask `EntityKind` for an entity's kind instead of testing a prefix. Tests may spell out the encoding.
 #[test]
 fn entity_id_prefixes_appear_in_one_source_file() {
@@ -473,6 +461,50 @@ fn entity_id_prefixes_appear_in_one_source_file() {
         let found = sources().into_iter().filter(|(name, text)| !is_test(name) && text.contains(prefix));
         assert_eq!(found.map(|(name, _)| name).collect::<Vec<_>>(), ["proto/src/entity_id.rs"], "{prefix}");
     }
+}
+
+/// Code tells errors apart by their kind, and not by their text, which may change and may quote user input.
+#[test]
+fn no_decision_depends_on_the_text_of_an_error() {
+    let allowed = [
+        // These errors of Go's gRPC library, RocksDB and Temporal differ only in their text.
+        "src/base/retry.rs",
+        "storage/src/state/rocks/messages.rs",
+        "src/migrate/temporal/errors.rs",
+        // These only add to a message where its cause is: a line of a file, a variable, or a position in a query.
+        "src/cli/config.rs",
+        "src/cli/environment.rs",
+        "src/api/console/assets/pages/list/search.js",
+    ];
+    let subjects = ["message", "message()", "reason", "detail", "error.to_string()", "error.to_string().lines()"];
+    let tests = [".contains(\"", ".contains(&", ".starts_with(", ".ends_with(", ".strip_prefix(", ".strip_suffix("];
+    let tests = [&tests[..], &[".to_lowercase()", ".includes(", ".startsWith(", ".endsWith(", ".match("]].concat();
+    let mut patterns: Vec<String> =
+        subjects.iter().flat_map(|text| tests.iter().map(move |test| [*text, *test].concat())).collect();
+    patterns.extend(
+        [".message == ", ".message != ", ".message() == ", ".message === ", ".message.contains("].map(String::from),
+    );
+    let is_regex_match = |line: &str| {
+        let mut arguments = [".test(", ".exec("].iter().filter_map(|call| line.split_once(call)?.1.split(')').next());
+        arguments.any(|argument| argument.ends_with("message"))
+    };
+    // `texts` would skip the console's `lib`.
+    let console = fs::read_dir(root().join("src/api/console/assets/lib")).expect("readable").flatten();
+    let console =
+        console.filter_map(|file| Some((file.path().display().to_string(), fs::read_to_string(file.path()).ok()?)));
+    let is_checked = |name: &str| {
+        let is_server = ["src/", "raft/src/", "storage/src/"].iter().any(|dir| name.starts_with(dir));
+        let is_code = (name.ends_with(".rs") || name.ends_with(".js")) && !name.contains("tests");
+        // The state machine's stuck reasons are values of a search attribute.
+        is_server && is_code && name != "src/machine/stuck.rs" && !allowed.iter().any(|it| name.starts_with(it))
+    };
+    let mut found = Vec::new();
+    for (name, text) in texts().into_iter().filter(|(name, _)| is_checked(name)).chain(console) {
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        let matches = |line: &&str| is_regex_match(line) || patterns.iter().any(|pattern| line.contains(pattern));
+        found.extend(code.lines().filter(matches).map(|line| format!("{name}: {}", line.trim())));
+    }
+    assert_none(found);
 }
 
 #[test]

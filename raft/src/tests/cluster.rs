@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::log::{Log, LogOptions};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, Limit, ModelOptions, ModelStore, Read, StateStore};
@@ -50,7 +51,7 @@ pub(crate) struct Running {
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     applied: Mutex<BTreeMap<(GroupId, u64), u64>>,
-    fatal: Mutex<Vec<String>>,
+    fatal: Mutex<Vec<FatalError>>,
     pub installs: Mutex<Vec<(GroupId, u64)>>,
 }
 
@@ -65,8 +66,8 @@ impl Observer for Recorder {
         self.installs.lock().push((group, index));
     }
 
-    fn fatal(&self, group: Option<GroupId>, reason: &str) {
-        self.fatal.lock().push(format!("{group:?}: {reason}"));
+    fn fatal(&self, group: Option<GroupId>, reason: &FatalError) {
+        self.fatal.lock().push(reason.clone().context(&format!("{group:?}")));
     }
 }
 
@@ -223,7 +224,7 @@ impl Cluster {
     }
 
     /// Returns the fatal errors reported so far.
-    pub fn fatal(&self) -> Vec<String> {
+    pub fn fatal(&self) -> Vec<FatalError> {
         self.recorder.fatal.lock().clone()
     }
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::log::{Log, LogOptions};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{ModelOptions, ModelStore, RocksOptions, RocksStore, StateStore};
@@ -29,7 +30,7 @@ struct NoopObserver;
 impl Observer for NoopObserver {
     fn applied(&self, _: GroupId, _: u64, _: &bristlecone_storage::state::Batch) {}
     fn installed(&self, _: GroupId, _: u64) {}
-    fn fatal(&self, _: Option<GroupId>, reason: &str) {
+    fn fatal(&self, _: Option<GroupId>, reason: &FatalError) {
         panic!("{reason}");
     }
 }

@@ -165,6 +165,18 @@ async fn a_failed_sync_is_fatal_and_acknowledges_nothing() {
     cluster.node(1).vfs.fail_next_sync();
     assert_eq!(shard.put(1, "b", b"2").await, Err(ProposeError::Unknown));
     cluster.until("a fatal error", |cluster| !cluster.fatal().is_empty()).await;
+    assert!(!cluster.fatal()[0].is_disk_full);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_state_store_is_reported_as_a_full_disk() {
+    let cluster = Cluster::new(26, 1).await;
+    cluster.create(1, super::cluster::extent(0, 1024), &[1]).await;
+    let mut shard = cluster.lead(1).await;
+    cluster.node(1).store.set_full(true);
+    assert!(shard.put(1, "a", b"1").await.is_err());
+    cluster.until("a fatal error", |cluster| !cluster.fatal().is_empty()).await;
+    assert!(cluster.fatal().iter().all(|error| error.is_disk_full), "{:?}", cluster.fatal());
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ async fn propose_at(shard: &Driver, number: u64, feature_level: u32) -> Result<A
 }
 
 async fn wait_fatal(cluster: &Cluster, expected: &str) {
-    cluster.until(expected, |cluster| cluster.fatal().iter().any(|reason| reason.contains(expected))).await;
+    cluster.until(expected, |cluster| cluster.fatal().iter().any(|error| error.message.contains(expected))).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,14 +14,16 @@
 mod connections;
 mod exchange;
 mod layout;
-pub(super) mod tokens;
+mod tokens;
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::CallMemory;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::NamespaceEntry;
+use bristlecone_machine::reply::is_unavailable;
 use bristlecone_machine::reply::{code, failed_precondition, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
@@ -42,7 +44,7 @@ use super::{Call, Frontend, Result, errors};
 use crate::auth::Caller;
 
 /// The pause before a long poll is forwarded again after a failure.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY: RetryPolicy = RetryPolicy::constant("proxy_poll", Duration::from_millis(500));
 /// The least time that a long poll gets for its first read, even if its caller's deadline leaves none for waiting.
 const WAIT_MIN: Duration = Duration::from_secs(1);
 
@@ -192,7 +194,9 @@ impl Passage {
             };
             was_forwarded = true;
             let pause = match answer {
-                Answer::Final(Err(rejection)) if self.pending.is_some() && is_transient(&rejection) => RETRY_PAUSE,
+                Answer::Final(Err(rejection)) if self.pending.is_some() && is_unavailable(&rejection) => {
+                    RETRY.pause_after(1)
+                }
                 Answer::Final(outcome) => return outcome.map(Some),
                 Answer::Again => Duration::ZERO,
                 Answer::Superseded => {
@@ -313,10 +317,6 @@ fn is_cutover_requested(namespace: &record::Namespace) -> bool {
 fn remote_id(namespace: &record::Namespace) -> &str {
     let id = namespace.migration.as_ref().map_or("", |migration| &migration.remote_namespace_id);
     if id.is_empty() { &namespace.id } else { id }
-}
-
-fn is_transient(rejection: &Rejection) -> bool {
-    matches!(rejection.code, code::UNAVAILABLE | code::DEADLINE_EXCEEDED)
 }
 
 fn count(event: &'static str) {

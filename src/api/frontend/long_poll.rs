@@ -17,6 +17,7 @@ use std::time::Duration;
 use bristlecone_base::memory::{self, Priority};
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply::code;
+use bristlecone_machine::reply::is_unavailable;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::planted;
@@ -151,7 +152,7 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
         }
         match rejection.code {
             // A rejection with details is the entity's own.
-            code::UNAVAILABLE | code::DEADLINE_EXCEEDED if rejection.detail.is_none() => {}
+            _ if is_unavailable(&rejection) && rejection.detail.is_none() => {}
             code::RESOURCE_EXHAUSTED if has_waited => break rejection,
             _ => return Err(rejection),
         }

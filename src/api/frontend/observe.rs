@@ -99,7 +99,12 @@ impl Meter {
             Ok(Err(_)) => R::rejected(errors::deadline_exceeded()),
             Err(panic) => R::rejected(self.record_panic(&*panic)),
         };
-        ending.end_with(outcome.failure().map(|(code, message)| Rejection { code, message, detail: outcome.detail() }));
+        ending.end_with(outcome.failure().map(|(code, message)| Rejection {
+            code,
+            message,
+            detail: outcome.detail(),
+            cause: 0,
+        }));
         outcome
     }
 

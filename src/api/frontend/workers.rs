@@ -37,7 +37,7 @@ impl Frontend {
 pub(super) fn matching(query: &str, mut workers: Vec<WorkerHeartbeat>, now: i64) -> Result<Vec<WorkerHeartbeat>> {
     let _parsing = memory::scratch(query::parsing_bytes(query))?;
     let query = Query::parse_predicate(query).map_err(|error| {
-        let text = error.to_string().replacen("malformed SQL query", "malformed query", 1);
+        let text = error.syntax_error().map_or_else(|| error.to_string(), |error| format!("malformed query: {error}"));
         reply::invalid_argument(text)
     })?;
     if let Some(condition) = query.condition {

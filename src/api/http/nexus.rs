@@ -215,7 +215,7 @@ fn outcome_label(result: &NexusResult<Option<Reply>>) -> String {
     };
     // Workers choose the type's name, so only the known ones become labels.
     let name = error.error_type().map_or("UNKNOWN", ErrorType::name);
-    if *error == bristlecone_engine::nexus::worker::timeout() {
+    if error.is_timeout {
         "handler_timeout".into()
     } else if error.is_from_worker {
         format!("handler_error:{name}")

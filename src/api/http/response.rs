@@ -9,6 +9,7 @@ use tonic::{Code, Status};
 
 use super::json::{self, Format};
 use crate::grpc;
+use crate::grpc::status::CAUSE_HEADER;
 
 /// Builds a response that browsers neither store nor treat as another media type.
 pub fn of(status: StatusCode, media_type: &'static str, body: Bytes) -> http::Response<Bytes> {
@@ -28,7 +29,12 @@ pub(crate) fn error(rejection: Rejection, format: Format) -> http::Response<Byte
         let body = serde_json::json!({ "code": i32::from(status.code()), "message": status.message() });
         Bytes::from(if format.is_pretty { format!("{body:#}") } else { body.to_string() })
     });
-    of(http_status(status.code()), format.media_type(), body)
+    let mut response = of(http_status(status.code()), format.media_type(), body);
+    let cause = status.metadata().get(CAUSE_HEADER).and_then(|cause| HeaderValue::from_bytes(cause.as_bytes()).ok());
+    if let Some(cause) = cause {
+        response.headers_mut().insert(CAUSE_HEADER, cause);
+    }
+    response
 }
 
 fn detailed(status: &Status, format: Format) -> Option<Bytes> {

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::{Charge, Priority, Tenant};
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::shard::{DueRuns, Shard, ShardContext, Shards};
 use bristlecone_proto::record::Namespace;
 use bristlecone_storage::state::{Error, StateStore};
@@ -37,9 +38,9 @@ use crate::Archive;
 use crate::locations::ArchiveLocations;
 
 /// Pause before a failed scan for due rows is repeated.
-const SCAN_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Pause before a charge that did not fit is tried again.
-const MEMORY_RETRY_PAUSE: Duration = Duration::from_millis(50);
+const SCAN_RETRY: RetryPolicy = RetryPolicy::constant("archival_scan", Duration::from_secs(1));
+/// How often a charge that is waiting for memory checks whether it fits.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// An upload is *oversized* if it needs more than the account's capacity divided by this.
 const OVERSIZED_DIVISOR: usize = 4;
 
@@ -89,11 +90,12 @@ impl Archiver {
     /// Finds the due runs of earlier epochs, and then runs the shard's workers. Never returns.
     async fn serve_epoch(&self, shard: &Shard, due_runs: &Arc<DueRuns>) {
         for slots in read::slot_chunks(&due_runs.slots) {
+            let mut retries = SCAN_RETRY.begin();
             let found = loop {
                 let (slots, began) = (slots.clone(), due_runs.began);
                 match self.read(move |store| read::summarize(store, slots, began)).await {
                     Ok(found) => break found,
-                    Err(_) => sleep(SCAN_RETRY_PAUSE).await,
+                    Err(_) => retries.pause().await,
                 }
             };
             for ((slot, namespace_id), (floor, runs)) in found {
@@ -160,7 +162,7 @@ impl Archiver {
             if let Ok(charge) = account.try_charge(Tenant::of(uri), bytes.min(bytes_max), Priority::Normal) {
                 return Reservation { _charge: charge, _turn: turn };
             }
-            sleep(MEMORY_RETRY_PAUSE).await;
+            sleep(MEMORY_CHECK_INTERVAL).await;
         }
     }
 }

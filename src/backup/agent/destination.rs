@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_machine::reply;
@@ -15,7 +16,7 @@ use bristlecone_objects::{BlobUri, Scheme};
 use bristlecone_proto::backup::{NodeReport, Probe, Target, call};
 use bristlecone_proto::entity::Rejection;
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::BackupAgent;
@@ -139,16 +140,16 @@ impl BackupAgent {
 
     /// Checks which members can use a destination, and see the object `marker` in it unless that is empty.
     pub async fn check_access(&self, uri: &str, marker: &str, deadline: Instant) -> Access {
-        let probes = self.members().into_iter().map(|node| {
-            let probe = call::Kind::Probe(Probe { uri: uri.to_string(), marker: marker.to_string() });
-            async move { (node, self.ask(node, probe, deadline).await) }
-        });
-        let mut access = Access::default();
-        for (node, outcome) in join_all(probes).await {
-            match outcome {
-                Ok(reply) => drop(access.able.insert(node, reply.report.unwrap_or_default())),
-                Err(it) if it.code == reply::code::UNAVAILABLE && node != self.ctx.me => access.silent.push(it.message),
-                Err(rejection) => drop(access.unable.insert(node, rejection)),
+        let probe = call::Kind::Probe(Probe { uri: uri.to_string(), marker: marker.to_string() });
+        let Responses { by_node, silent } =
+            ask_members(self.members(), |node| self.ask(node, probe.clone(), deadline)).await;
+        let able = by_node.into_iter().map(|(node, reply)| (node, reply.report.unwrap_or_default())).collect();
+        let mut access = Access { able, ..Access::default() };
+        for (node, rejection) in silent {
+            if rejection.code == reply::code::UNAVAILABLE && node != self.ctx.me {
+                access.silent.push(rejection.message);
+            } else {
+                access.unable.insert(node, rejection);
             }
         }
         access

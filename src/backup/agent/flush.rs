@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::backup::is_continuous;
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
@@ -20,6 +21,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const LAST_PAUSE: Duration = Duration::from_secs(7);
 const PAUSE_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::constant("backup_flush", POLL_INTERVAL);
 
 impl BackupAgent {
     /// Waits until continuous backup has every write that was acknowledged before this call. It gives up with a warning
@@ -39,17 +41,15 @@ impl BackupAgent {
             self.ask(*voter, call::Kind::CloseGates(pause), Instant::now() + PAUSE_CALL_TIMEOUT)
         });
         join_all(pauses).await;
-        loop {
+        let flush = || {
             let coordinator = self.ctx.meta.group().leadership().borrow().leader.unwrap_or(self.ctx.me);
-            match self.ask(coordinator, call::Kind::Flush(Flush {}), deadline).await {
-                Ok(_) => return tracing::info!("last restore point stored"),
-                Err(it) if it.code == reply::code::UNAVAILABLE && Instant::now() < deadline => {
-                    sleep(POLL_INTERVAL).await;
-                }
-                Err(rejection) => {
-                    let reason = rejection.message;
-                    return tracing::warn!(reason, "last restore point not stored; the backup may lack recent writes");
-                }
+            self.ask(coordinator, call::Kind::Flush(Flush {}), deadline)
+        };
+        match RETRY.begin().until(deadline).run(flush, reply::is_unavailable).await {
+            Ok(_) => tracing::info!("last restore point stored"),
+            Err(rejection) => {
+                let reason = rejection.message;
+                tracing::warn!(reason, "last restore point not stored; the backup may lack recent writes");
             }
         }
     }

@@ -49,8 +49,8 @@ impl BackupAgent {
 
     async fn reports(&self) -> BTreeMap<u64, NodeReport> {
         let deadline = Instant::now() + REPORT_TIMEOUT;
-        let ask = |node| async move { self.ask(node, call::Kind::Describe(Describe {}), deadline).await.ok()?.report };
-        ask_members(self.members(), ask).await.by_node
+        let replies = ask_members(self.members(), |node| self.ask(node, call::Kind::Describe(Describe {}), deadline));
+        replies.await.by_node.into_iter().filter_map(|(node, reply)| Some((node, reply.report?))).collect()
     }
 }
 

@@ -3,21 +3,24 @@
 //! # Contract
 //! The groups of a survey cover every slot exactly once. They may include children that the shard map lacks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bristlecone_base::members::name_nodes;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name};
 use bristlecone_proto::backup::{self, GroupPosition, LedGroup, call};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{Attempt, Session};
 use crate::plan::check_slots;
 
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a survey is repeated during a split, whose child is about to elect its first leader.
-const SPLIT_PAUSE: Duration = Duration::from_millis(50);
+const SPLIT_RETRY: RetryPolicy =
+    RetryPolicy::constant("backup_survey", Duration::from_millis(50)).with_time_limit(SURVEY_TIMEOUT);
 
 /// The position of each group, by group id.
 pub(super) type Positions = BTreeMap<u64, GroupPosition>;
@@ -34,16 +37,16 @@ pub(super) struct Survey {
 impl Session<'_> {
     /// Surveys the groups. A split in progress only delays this.
     pub(super) async fn survey(&self, confirm: bool) -> Attempt<Survey> {
-        let (meta, deadline) = (&self.agent.context().meta, Instant::now() + SURVEY_TIMEOUT);
+        let (meta, mut retries) = (&self.agent.context().meta, SPLIT_RETRY.begin());
         let is_splitting = || meta.view().shards().any(|shard| shard.current_split.is_some());
         let mut met_split = is_splitting();
         loop {
             let outcome = self.survey_once(confirm).await;
             met_split |= is_splitting();
-            if outcome.is_ok() || !met_split || Instant::now() >= deadline {
+            if outcome.is_ok() || !met_split || !retries.has_next() {
                 return outcome;
             }
-            sleep(SPLIT_PAUSE).await;
+            retries.pause().await;
         }
     }
 
@@ -56,7 +59,9 @@ impl Session<'_> {
         };
         let mut replies: FuturesUnordered<_> = self.agent.members().into_iter().map(ask).collect();
         let (began, mut groups) = (Instant::now(), BTreeMap::<u64, (u64, LedGroup)>::new());
+        let mut silent = BTreeSet::new();
         while let Some((node, reply)) = replies.next().await {
+            silent.extend(reply.is_err().then_some(node));
             for led in reply.map(|reply| reply.groups).unwrap_or_default() {
                 let id = group_of(&led);
                 if groups.get(&id).is_none_or(|(_, known)| known.term < led.term) {
@@ -71,7 +76,9 @@ impl Session<'_> {
         }
         let missing = wanted.into_iter().find(|id| !groups.contains_key(id));
         let name = missing.map_or_else(|| "a half of a split shard".to_string(), group_name);
-        Err(format!("{name} has no leader that is ready and reachable"))
+        let silent =
+            if silent.is_empty() { String::new() } else { format!("; {} did not respond", name_nodes(&silent)) };
+        Err(format!("{name} has no leader that is ready and reachable{silent}"))
     }
 
     /// Returns the node that last reported leading a group.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bristlecone_machine::reply;
+use bristlecone_machine::reply::{self, Cause};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::raft::GroupStatus;
 use tokio::sync::watch;
@@ -84,8 +84,8 @@ impl LostQuorums {
     pub fn check(&self, group_id: u64) -> Result<(), Rejection> {
         match self.groups.borrow().get(&group_id) {
             None => Ok(()),
-            Some(description) => Err(reply::plain(
-                reply::code::UNAVAILABLE,
+            Some(description) => Err(reply::caused_by(
+                Cause::QuorumLost,
                 format!(
                     "{description}; start the nodes that are down, or use another node if this one is cut \
                      off{OPEN_OUTCOME}"
@@ -94,9 +94,9 @@ impl LostQuorums {
         }
     }
 
-    /// Returns whether `rejection` is the error of [`LostQuorums::check`] for a group that is still without a quorum.
+    /// Returns whether `rejection` is the error of [`LostQuorums::check`], and a group is still without a quorum.
     pub fn is_cause_of(&self, rejection: &Rejection) -> bool {
-        self.groups.borrow().values().any(|description| rejection.message.starts_with(description))
+        rejection.cause() == Cause::QuorumLost && !self.groups.borrow().is_empty()
     }
 
     /// Waits until a group has lost its quorum, and returns the error of [`LostQuorums::check`].
@@ -114,8 +114,8 @@ impl LostQuorums {
 
 /// Adapts the error of [`LostQuorums::check`] to a call that changes nothing. Other errors stay as they are.
 pub fn for_read(mut rejection: Rejection) -> Rejection {
-    if rejection.message.ends_with(OPEN_OUTCOME) {
-        rejection.message.truncate(rejection.message.len() - OPEN_OUTCOME.len());
+    if rejection.cause() == Cause::QuorumLost {
+        rejection.message = rejection.message.replace(OPEN_OUTCOME, "");
     }
     rejection
 }

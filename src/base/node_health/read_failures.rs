@@ -1,17 +1,18 @@
 //! Stops the node when a read finds corrupt data. It then repairs itself if it can (`node/repair`).
 
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::state::Error;
 use tokio::sync::mpsc::UnboundedSender;
 
 /// Handles failed reads of the state store. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ReadFailures {
-    fatal: UnboundedSender<String>,
+    fatal: UnboundedSender<FatalError>,
 }
 
 impl ReadFailures {
     /// Creates a handler that sends the reason to `fatal` when the node must stop.
-    pub fn new(fatal: UnboundedSender<String>) -> Self {
+    pub fn new(fatal: UnboundedSender<FatalError>) -> Self {
         Self { fatal }
     }
 
@@ -22,7 +23,7 @@ impl ReadFailures {
         if matches!(error, Error::Corrupt { .. }) {
             let reason = format!("{error}: remove this node and join with an empty data directory");
             // The receiver is gone if the node is already stopping.
-            drop(self.fatal.send(reason));
+            drop(self.fatal.send(FatalError::other(reason)));
         }
     }
 }

@@ -116,6 +116,19 @@ fn hostile_label_values_stay_distinct_short_and_on_one_line() {
 }
 
 #[test]
+fn each_retry_is_counted_under_its_operation() {
+    Fixture::run(|fixture| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let policy = crate::retry::RetryPolicy::constant("flaky", MINUTE).with_attempts(3);
+        let run = |outcome: Result<(), ()>| {
+            runtime.block_on(async { policy.begin().run(|| std::future::ready(outcome), |()| true).await })
+        };
+        assert_eq!((run(Ok(())), fixture.sum("internal_retries")), (Ok(()), 0.0));
+        assert_eq!((run(Err(())), fixture.sum(r#"internal_retries{operation="flaky"}"#)), (Err(()), 2.0));
+    });
+}
+
+#[test]
 fn a_transient_series_ends_when_no_sampler_sets_it_and_no_handle_is_held() {
     Fixture::run(|fixture| {
         let mut second = fixture.recorder.sampler();

@@ -40,11 +40,14 @@ fn of_member(evidence: &Evidence, diagnosis: &DiagnoseResponse, node_id: u64) ->
         None if diagnosis.unsupported.contains(&node_id) => {
             vec![Check::skipped("measurements", "the node's version has no diagnostics")]
         }
-        None => vec![Check::new("measurements", "no response", "a response within 5s").raise(
-            Status::Failed,
-            "Check that the node is running and that its internal port is reachable. If it does not start, run \
-             `bristlecone doctor --data-dir DIR` on its machine.",
-        )],
+        None => {
+            let reason = diagnosis.silence_reasons.get(&node_id).map_or("", String::as_str);
+            vec![Check::new("measurements", "no response", "a response within 5s").with_error(reason).raise(
+                Status::Failed,
+                "Check that the node is running and that its internal port is reachable. If it does not start, run \
+                 `bristlecone doctor --data-dir DIR` on its machine.",
+            )]
+        }
     };
     checks.into_iter().map(|check| Check { node: Some(evidence.name_of(node_id)), ..check }).collect()
 }

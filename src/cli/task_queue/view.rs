@@ -46,7 +46,7 @@ pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
         return print_json(&queue_json(queue));
     }
     let mut fields = limit_fields(queue, &queue.limit.clone().unwrap_or_default());
-    fields.push(("State", state_text(queue.status.as_ref())));
+    fields.push(("State", state_text(queue)));
     let Some(status) = &queue.status else { return print_fields(fields) };
     fields.push(("Running", status.running.to_string()));
     fields.push(("Waiting", status.waiting.to_string()));
@@ -86,7 +86,7 @@ pub(super) fn print_list(output: Output, title: &str, queues: &[LimitedQueue]) {
             count(|status| status.running),
             count(|status| status.waiting),
             count(|status| status.keys_at_limit),
-            state_text(status.as_ref()),
+            state_text(queue),
         ]);
     }
     print_line(&rows);
@@ -122,8 +122,10 @@ fn print_fields(fields: Vec<(&str, String)>) {
     }
 }
 
-fn state_text(status: Option<&LimitStatus>) -> String {
-    let Some(status) = status else { return "unknown: the broker did not respond".to_owned() };
+fn state_text(queue: &LimitedQueue) -> String {
+    let Some(status) = &queue.status else {
+        return format!("unknown: the broker did not respond (node {})", queue.silent_broker);
+    };
     let state = match status.throttle() {
         Throttle::Counting => "paused while the broker counts what is running",
         Throttle::Queue => "at its limit",
@@ -155,7 +157,11 @@ fn queue_json(queue: &LimitedQueue) -> Value {
         })
     });
     let (field, _, name) = subject(queue);
-    json!({ field: name, "limit": queue.limit.as_ref().map(limit_json), "status": status })
+    let mut json = json!({ field: name, "limit": queue.limit.as_ref().map(limit_json), "status": status });
+    if let Some(fields) = json.as_object_mut().filter(|_| queue.silent_broker != 0) {
+        fields.insert("silent_broker".into(), queue.silent_broker.into());
+    }
+    json
 }
 
 fn limit_json(limit: &ConcurrencyLimit) -> Value {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_base::node_health::Clocks;
-use bristlecone_engine::routing::errors::unavailable;
+use bristlecone_engine::routing::errors::{reason_of, unavailable};
 use bristlecone_engine::routing::{Result, Router};
 use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
@@ -19,7 +19,7 @@ use bristlecone_proto::diagnostics::{Certificate, Collect, Details, Measure, Mea
 use bristlecone_proto::node::{Done, request, response};
 use bristlecone_storage::runtime::Clock;
 use bristlecone_transport::PeerError;
-use futures::future::{join, join_all};
+use futures::future::join;
 use tokio::time::{Instant, timeout_at};
 
 use crate::doctor::{self, Inspector};
@@ -41,7 +41,7 @@ pub struct Diagnoser {
 
 /// Why a member sent no result.
 enum Missing {
-    Silent,
+    Silent(String),
     Unsupported,
 }
 
@@ -54,15 +54,15 @@ impl Diagnoser {
     /// Returns the measurements of each member that responds in time.
     pub async fn measure_all(&self, deadline: Instant) -> DiagnoseResponse {
         let deadline = deadline.min(Instant::now() + MEASURE_TIMEOUT);
-        let measure = |node| async move {
-            Some(self.measure(node, deadline).await).filter(|outcome| !matches!(outcome, Err(Missing::Silent)))
-        };
-        let Responses { by_node, silent } = ask_members(self.members(), measure).await;
-        let mut response = DiagnoseResponse { silent: Vec::from_iter(silent), ..DiagnoseResponse::default() };
-        for (node, outcome) in by_node {
-            match outcome {
-                Ok(measurements) => drop(response.nodes.insert(node, measurements)),
-                Err(_) => response.unsupported.push(node),
+        let Responses { by_node, silent } = ask_members(self.members(), |node| self.measure(node, deadline)).await;
+        let mut response = DiagnoseResponse { nodes: by_node, ..DiagnoseResponse::default() };
+        for (node, missing) in silent {
+            match missing {
+                Missing::Silent(reason) => {
+                    response.silent.push(node);
+                    response.silence_reasons.insert(node, reason);
+                }
+                Missing::Unsupported => response.unsupported.push(node),
             }
         }
         response
@@ -84,14 +84,16 @@ impl Diagnoser {
             Err(Missing::Unsupported) => {
                 Err(reply::plain(reply::code::UNIMPLEMENTED, format!("the version of node {node} has no diagnostics")))
             }
-            Ok(_) | Err(Missing::Silent) => Err(unavailable(&format!("node {node} does not respond"))),
+            Ok(_) | Err(Missing::Silent(_)) => Err(unavailable(&format!("node {node} does not respond"))),
         }
     }
 
     /// Measures this node, and its connections to the others.
     pub(crate) async fn local_measurements(&self) -> Measurements {
-        let peers = self.members().into_iter().filter(|node| *node != self.me).map(|node| self.peer(node));
-        let (mut measured, peers) = join(self.inspector.measure(), join_all(peers)).await;
+        let others: Vec<u64> = self.members().into_iter().filter(|node| *node != self.me).collect();
+        let pings = ask_members(others.clone(), |node| self.ping(node));
+        let (mut measured, pings) = join(self.inspector.measure(), pings).await;
+        let peers = others.into_iter().map(|node| self.peer(node, pings.by_node.get(&node))).collect();
         measured.certificates.extend(self.node_certificates());
         Measurements { now: Some(timestamp(self.clock.wall())), peers, ..measured }
     }
@@ -106,11 +108,13 @@ impl Diagnoser {
 
     async fn measure(&self, node: u64, deadline: Instant) -> std::result::Result<Measurements, Missing> {
         if node == self.me {
-            return timeout_at(deadline, self.local_measurements()).await.map_err(|_| Missing::Silent);
+            return timeout_at(deadline, self.local_measurements())
+                .await
+                .map_err(|_| Missing::Silent("timed out".to_string()));
         }
         match self.ask(node, request::Kind::Measure(Measure {}), deadline).await? {
             response::Kind::Measurements(measurements) => Ok(*measurements),
-            _ => Err(Missing::Silent),
+            other => Err(Missing::Silent(reason_of(Ok(Some(other))))),
         }
     }
 
@@ -123,20 +127,20 @@ impl Diagnoser {
         match self.router.peers().ask(node, kind, deadline).await {
             Ok(Some(response)) => Ok(response),
             // A refused handshake causes the same error as an unknown request, but it also fails a ping.
-            Err(PeerError::Refused(_)) if self.ping(node).await.is_some() => Err(Missing::Unsupported),
-            Ok(None) | Err(_) => Err(Missing::Silent),
+            Err(PeerError::Refused(_)) if self.ping(node).await.is_ok() => Err(Missing::Unsupported),
+            other => Err(Missing::Silent(reason_of(other))),
         }
     }
 
-    async fn peer(&self, node_id: u64) -> Peer {
-        let round_trip_us = self.ping(node_id).await.map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+    fn peer(&self, node_id: u64, round_trip: Option<&Duration>) -> Peer {
+        let round_trip_us = round_trip.map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
         Peer { node_id, round_trip_us, clock_ahead_us: self.clocks.offset_of(node_id).map(|nanos| nanos / 1_000) }
     }
 
-    async fn ping(&self, node: u64) -> Option<Duration> {
+    async fn ping(&self, node: u64) -> std::result::Result<Duration, PeerError> {
         let started = Instant::now();
-        self.router.peers().ask(node, request::Kind::Ping(Done {}), started + PING_TIMEOUT).await.ok()?;
-        Some(started.elapsed())
+        self.router.peers().ask(node, request::Kind::Ping(Done {}), started + PING_TIMEOUT).await?;
+        Ok(started.elapsed())
     }
 
     fn node_certificates(&self) -> Vec<Certificate> {

@@ -13,9 +13,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_base::members::ask_members;
+use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_engine::metadata::{META_GROUP, group_name, slots};
 use bristlecone_engine::routing::Result;
+use bristlecone_engine::routing::errors::reason_of;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::CheckReplicasResponse;
@@ -230,7 +231,11 @@ impl Comparison<'_> {
     async fn ask_all(&mut self, index: u64) -> BTreeMap<u64, RowHash> {
         let (control, KeyRange { start, end }) = (self.control, self.rest.clone());
         let request = HashRows { group_id: self.group_id, index, start, end, bytes_max: STEP_BYTES };
-        let replies = ask_members(self.nodes.clone(), |node| ask(control, node, request.clone())).await.by_node;
+        let Responses { by_node: replies, silent } =
+            ask_members(self.nodes.clone(), |node| ask(control, node, request.clone())).await;
+        if !silent.is_empty() {
+            tracing::debug!(group = self.group_id, ?silent, "the comparison skips some replicas");
+        }
         self.skip_all_but(&replies);
         replies
     }
@@ -298,17 +303,17 @@ fn keys_of(shard: &Shard) -> KeyRange {
     keys::slot_range(owned.start, owned.end)
 }
 
-async fn ask(control: &ClusterControl, node: u64, request: HashRows) -> Option<RowHash> {
+async fn ask(control: &ClusterControl, node: u64, request: HashRows) -> std::result::Result<RowHash, String> {
     if node == control.info.node_id {
-        return control.hash_rows(request).await.ok();
+        return control.hash_rows(request).await.map_err(|rejection| rejection.message);
     }
     let peers = control.router.peers();
     if peers.is_silent(node) {
-        return None;
+        return Err("it is presumed down".to_string());
     }
-    match peers.ask(node, request::Kind::HashRows(request), Instant::now() + CALL_TIMEOUT).await.ok()?? {
-        response::Kind::RowHash(reply) => Some(reply),
-        _ => None,
+    match peers.ask(node, request::Kind::HashRows(request), Instant::now() + CALL_TIMEOUT).await {
+        Ok(Some(response::Kind::RowHash(reply))) => Ok(reply),
+        other => Err(reason_of(other)),
     }
 }
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::broker::Match;
 use super::metrics::ClaimTimer;
-use super::{CLAIM_PAUSE, CLAIM_TIMEOUT, Queues};
+use super::{CLAIM_RETRY, CLAIM_TIMEOUT, Queues};
 
 /// Most claims in one request.
 const BATCH_MAX: usize = 64;
@@ -200,9 +200,9 @@ impl Queues {
     async fn repeat(&self, matched: &Match) -> Outcome {
         // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
         let claim = Claim { ticket: None, ..claim_of(matched) };
-        let give_up = Instant::now() + CLAIM_TIMEOUT;
-        while Instant::now() < give_up {
-            tokio::time::sleep(CLAIM_PAUSE).await;
+        let mut retries = CLAIM_RETRY.begin();
+        while retries.has_next() {
+            retries.pause().await;
             let leader = self.leader_of(&matched.task).unwrap_or(matched.node);
             let outcome = self.ask(leader, claim.clone()).await;
             if !matches!(outcome, Outcome::Unspecified | Outcome::Retry) {

@@ -8,11 +8,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bristlecone_base::in_flight::Operation;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_proto::entity::input;
 use bristlecone_proto::node::{CheckDeliveries, Deliver, StopPhase, Undelivered, notice, request, response};
 use bristlecone_storage::planted;
 use bristlecone_transport::PeerError;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{Queues, UNDOS_MAX, polls};
 
@@ -24,7 +25,7 @@ const DELIVERED_MAX: usize = 20_000;
 /// Most deliveries in one check.
 const CHECK_BATCH: usize = 500;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-const CHECK_PAUSE: Duration = Duration::from_millis(20);
+const CHECK_RETRY: RetryPolicy = RetryPolicy::constant("delivery_check", Duration::from_millis(20));
 
 /// The deliveries that may not have arrived, as (send time, poll id, undo message), oldest first.
 pub(super) type Unconfirmed = VecDeque<(Instant, u64, Box<Undelivered>)>;
@@ -106,12 +107,13 @@ impl Queues {
 
     /// Returns whether `node` has checked the deliveries.
     async fn request_check(&self, node: u64, deliveries: &[Deliver], deadline: Instant) -> bool {
-        while Instant::now() < deadline && !self.inner.peers.is_silent(node) {
+        let mut retries = CHECK_RETRY.begin().until(deadline);
+        while retries.has_next() && !self.inner.peers.is_silent(node) {
             let check = request::Kind::CheckDeliveries(CheckDeliveries { deliveries: deliveries.to_vec() });
             match self.inner.peers.ask(node, check, deadline).await {
                 Ok(response) => return matches!(response, Some(response::Kind::Done(_))),
                 Err(PeerError::Unreachable(_)) => return false,
-                Err(_) => sleep(CHECK_PAUSE).await,
+                Err(_) => retries.pause().await,
             }
         }
         false

@@ -33,6 +33,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
@@ -70,7 +71,8 @@ pub const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const REGISTER_BATCH: usize = 1_024;
 const REGISTER_PAUSE: Duration = Duration::from_millis(25);
 /// Pause before an undecided claim is retried.
-const CLAIM_PAUSE: Duration = Duration::from_millis(250);
+const CLAIM_RETRY: RetryPolicy =
+    RetryPolicy::constant("task_claim", Duration::from_millis(250)).with_time_limit(CLAIM_TIMEOUT);
 /// How long a broker waits for the outcome of a claim.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -537,7 +539,7 @@ impl Queues {
             self.match_later(pause, move |brokers, now| brokers.wake(&queue, now));
         }
         for undecided in undecided {
-            self.match_later(CLAIM_PAUSE, move |brokers, now| brokers.retry(undecided, now));
+            self.match_later(CLAIM_RETRY.pause_after(1), move |brokers, now| brokers.retry(undecided, now));
         }
         for matched in matches {
             self.claim(matched);

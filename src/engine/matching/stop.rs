@@ -168,12 +168,15 @@ impl Queues {
                 // A crashed or hung member delays the stop only until it is detected as silent.
                 tokio::select! {
                     biased;
-                    response = response => response.ok().map(drop),
-                    () = wait_until(|| self.inner.peers.is_silent(node)) => None,
+                    response = response => response.map(drop).map_err(|error| error.to_string()),
+                    () = wait_until(|| self.inner.peers.is_silent(node)) => Err("it has gone silent".to_string()),
                 }
             }
         };
-        ask_members(others, ask).await;
+        let silent = ask_members(others, ask).await.silent;
+        if !silent.is_empty() {
+            tracing::debug!(?silent, "some members did not confirm a step of this node's shutdown");
+        }
     }
 }
 

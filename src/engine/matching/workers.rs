@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use bristlecone_base::members::ask_members;
+use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_base::memory::{self, Account, Charge, Priority, Tenant, weigh};
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
@@ -11,9 +11,6 @@ use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, TaskKind, W
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_proto::temporal::api::workflowservice::v1::ShutdownWorkerRequest;
-use futures::FutureExt;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -101,26 +98,17 @@ impl WorkerRegistry {
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if a node has no memory for the list.
     pub async fn heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>, Rejection> {
-        let others = self.other_members().into_iter().map(|node| {
-            let list = ListWorkersRequest { namespace_id: namespace_id.to_string() };
-            let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::ListWorkers(list)) };
-            self.queues.inner.peers.call(node, request, PEER_TIMEOUT)
-        });
-        let mut latest: HashMap<String, WorkerHeartbeat> = HashMap::new();
-        let mut responses: FuturesUnordered<_> = others.collect();
         let mut all = self.local_heartbeats(namespace_id)?;
-        while let Some(answer) = responses.next().await {
-            match answer.ok().and_then(|answer| answer.kind) {
-                Some(response::Kind::Workers(list)) => {
-                    memory::hold(weigh(&list))?;
-                    all.extend(list.heartbeats);
-                }
-                Some(response::Kind::Failed(rejection)) if rejection.code == reply::code::RESOURCE_EXHAUSTED => {
-                    return Err(rejection);
-                }
-                _ => {}
-            }
+        let Responses { by_node, silent } =
+            ask_members(self.other_members(), |node| self.remote_heartbeats(node, namespace_id)).await;
+        if !silent.is_empty() {
+            // Temporal's API has no field in which to say that the list is incomplete.
+            tracing::debug!(?silent, "the list of workers lacks those of some members");
         }
+        for heartbeats in by_node.into_values() {
+            all.extend(heartbeats?);
+        }
+        let mut latest: HashMap<String, WorkerHeartbeat> = HashMap::new();
         for heartbeat in all {
             let time = |h: &WorkerHeartbeat| h.heartbeat_time.as_ref().map_or(0, bristlecone_machine::time::nanos);
             let known = latest.get(&heartbeat.worker_instance_key);
@@ -129,6 +117,24 @@ impl WorkerRegistry {
             }
         }
         Ok(latest.into_values().filter(|heartbeat| heartbeat.status() != WorkerStatus::Shutdown).collect())
+    }
+
+    /// Returns a member's heartbeats, charged to the current call. The inner error is a lack of memory on either node.
+    async fn remote_heartbeats(
+        &self,
+        node: u64,
+        namespace_id: &str,
+    ) -> Result<Result<Vec<WorkerHeartbeat>, Rejection>, String> {
+        let list = request::Kind::ListWorkers(ListWorkersRequest { namespace_id: namespace_id.to_string() });
+        match self.queues.inner.peers.ask(node, list, Instant::now() + PEER_TIMEOUT).await {
+            Ok(Some(response::Kind::Workers(list))) => {
+                Ok(memory::hold(weigh(&list)).map(|()| list.heartbeats).map_err(Into::into))
+            }
+            Ok(Some(response::Kind::Failed(rejection))) if rejection.code == reply::code::RESOURCE_EXHAUSTED => {
+                Ok(Err(rejection))
+            }
+            other => Err(bristlecone_transport::reason_of(other)),
+        }
     }
 
     /// Ends a worker's polls of one task queue on every node, and closes its sticky queue. The worker's polls of other
@@ -148,7 +154,7 @@ impl WorkerRegistry {
         let others = ask_members(self.other_members(), |node| {
             let request =
                 Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::WorkerShutdown(shut.clone())) };
-            self.queues.inner.peers.call(node, request, PEER_TIMEOUT).map(|response| response.ok().map(drop))
+            self.queues.inner.peers.call(node, request, PEER_TIMEOUT)
         });
         self.serve_worker_shutdown(&shut);
         // On a node that does not respond, the polls simply expire.

@@ -13,6 +13,7 @@ use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{Done, MetaCall, MetaReply, meta_call, request, response};
 use bristlecone_raft::{Decision, Epoch, Group, GroupId, Observer, ProposeError};
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::runtime::Clock;
 use bristlecone_storage::state::{Batch, BatchBuilder, StateStore};
 use bristlecone_transport::{PeerError, Peers};
@@ -35,6 +36,7 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a read barrier. It is longer than an election.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::constant("metadata_call", RETRY_PAUSE);
 const UNREADABLE: &str = "failed to read the metadata, which is corrupt or was written by a newer version";
 
 /// Observes a node's Raft groups: keeps the metadata view current, and forwards fatal errors.
@@ -44,7 +46,7 @@ pub struct MetaObserver {
     view: watch::Sender<Arc<MetaView>>,
     /// Set once an entry was not understood. No later view is published, because it would skip that entry.
     has_failed: AtomicBool,
-    fatal: mpsc::UnboundedSender<String>,
+    fatal: mpsc::UnboundedSender<FatalError>,
 }
 
 impl MetaObserver {
@@ -52,7 +54,7 @@ impl MetaObserver {
     ///
     /// # Errors
     /// Fails if the metadata rows cannot be read or decoded.
-    pub fn new(store: Arc<dyn StateStore>, fatal: mpsc::UnboundedSender<String>) -> anyhow::Result<Self> {
+    pub fn new(store: Arc<dyn StateStore>, fatal: mpsc::UnboundedSender<FatalError>) -> anyhow::Result<Self> {
         let view = MetaView::load(&*store, 0).context(UNREADABLE)?;
         Ok(Self { store, view: watch::Sender::new(Arc::new(view)), has_failed: AtomicBool::new(false), fatal })
     }
@@ -68,7 +70,10 @@ impl MetaObserver {
             Ok(view) => drop(self.view.send_replace(Arc::new(view))),
             Err(error) => {
                 self.has_failed.store(true, Ordering::Relaxed);
-                self.fatal(Some(META_GROUP), &format!("{UNREADABLE}: {error:#}"));
+                self.fatal(
+                    Some(META_GROUP),
+                    &FatalError { message: format!("{UNREADABLE}: {error:#}"), ..FatalError::of(&*error) },
+                );
             }
         }
     }
@@ -88,10 +93,10 @@ impl Observer for MetaObserver {
         }
     }
 
-    fn fatal(&self, group: Option<GroupId>, reason: &str) {
-        tracing::error!(?group, reason, "fatal error; the node must stop");
+    fn fatal(&self, group: Option<GroupId>, error: &FatalError) {
+        tracing::error!(?group, reason = error.message, "fatal error; the node must stop");
         // The receiver is gone if the node is already stopping.
-        drop(self.fatal.send(reason.to_string()));
+        drop(self.fatal.send(error.clone()));
     }
 }
 
@@ -222,11 +227,12 @@ impl Meta {
             let barrier = async {
                 let _span = bristlecone_base::traces::child("metadata read barrier");
                 let mut passed = self.barriers.passed.lock().await;
+                let mut retries = RETRY.begin();
                 while *passed <= too_old {
                     let number = self.barriers.started.fetch_add(1, Ordering::AcqRel) + 1;
                     match self.call_leader(meta_call::Kind::ReadBarrier(Done {}), deadline).await {
                         Ok(reply) if self.await_index(reply.index, BARRIER_TIMEOUT).await => *passed = number,
-                        _ => tokio::time::sleep(RETRY_PAUSE).await,
+                        _ => retries.pause().await,
                     }
                 }
             };
@@ -251,6 +257,7 @@ impl Meta {
     }
 
     async fn call_leader(&self, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Rejection> {
+        let mut retries = RETRY.begin().until(deadline);
         loop {
             let leader = self.group.leadership().borrow().leader;
             let reply = match leader {
@@ -269,9 +276,7 @@ impl Meta {
                 Err(ChangeError::Unknown) => {
                     return Err(unavailable("the outcome of the cluster metadata change is unknown"));
                 }
-                Err(ChangeError::NotLeader) if Instant::now() + RETRY_PAUSE < deadline => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
+                Err(ChangeError::NotLeader) if retries.has_next() => retries.pause().await,
                 Err(ChangeError::NotLeader) => return Err(unavailable("the cluster's metadata has no leader")),
             }
         }
@@ -329,10 +334,10 @@ impl Meta {
 
     /// Waits until a member has applied entry `index` or has gone silent. Failed calls are retried, because messages
     /// from a node that just started can arrive before it accepts calls.
-    async fn await_remote_index(&self, node: u64, index: u64, until: Instant) -> Option<()> {
+    async fn await_remote_index(&self, node: u64, index: u64, until: Instant) -> Result<(), PeerError> {
         let ask = || self.peers.ask(node, request::Kind::AwaitMetaIndex(index), until);
         let retries = RetryPolicy::constant("metadata_propagation", RETRY_PAUSE).begin().until(until);
-        retries.run(ask, |_| self.peers.heard_lately(node)).await.ok().map(drop)
+        retries.run(ask, |_| self.peers.heard_lately(node)).await.map(drop)
     }
 }
 

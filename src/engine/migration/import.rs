@@ -15,7 +15,7 @@ use bristlecone_proto::Message;
 use bristlecone_proto::entity::import::Kind;
 use bristlecone_proto::entity::{
     AddDirtyMarker, ClearDirtyMarker, EntityId, Import, ImportProgress, ImportRun, ImportSchedule, InspectImport,
-    Rejection, RunState,
+    RunState,
 };
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
@@ -111,9 +111,8 @@ impl Router {
 
     async fn send_import(&self, entity: &EntityId, marker_counter: u64, kind: Kind) -> Result<ImportProgress> {
         let (import, deadline) = (copy(marker_counter, kind), Instant::now() + INPUT_TIMEOUT);
-        let is_busy = |rejection: &Rejection| matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED);
         let send = || self.call(entity, import.clone(), deadline);
-        RETRY.begin().until(deadline).run(send, is_busy).await.map(|progress| *progress)
+        RETRY.begin().until(deadline).run(send, reply::is_transient).await.map(|progress| *progress)
     }
 }
 

@@ -152,7 +152,13 @@ fn handler_error(response: &Response<Bytes>) -> Result<HandlerError, Malformed> 
         Ok(failure) if failure::type_of(&failure) == failure::HANDLER_ERROR => {
             let details: failure::HandlerDetails = failure::details(&failure, "HandlerError")?;
             let (type_name, retryable) = (details.type_name, details.retryable_override);
-            return Ok(HandlerError { type_name, retryable, failure: Box::new(failure), is_from_worker: false });
+            return Ok(HandlerError {
+                type_name,
+                retryable,
+                failure: Box::new(failure),
+                is_from_worker: false,
+                is_timeout: false,
+            });
         }
         cause => cause.ok(),
     };

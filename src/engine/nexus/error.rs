@@ -41,6 +41,8 @@ pub struct HandlerError {
     pub failure: Box<NexusFailure>,
     /// Whether a worker caused the error, by reporting it or by not responding in time.
     pub is_from_worker: bool,
+    /// Whether this server gave up waiting for a worker.
+    pub is_timeout: bool,
 }
 
 /// The operation failed or was canceled.
@@ -156,7 +158,13 @@ impl HandlerError {
     pub(super) fn caused_by(type_name: &str, retryable: Option<bool>, cause: Option<NexusFailure>) -> Self {
         let details = failure::HandlerDetails::new(type_name, retryable);
         let failure = NexusFailure { cause: cause.map(Box::new), ..failure::typed(failure::HANDLER_ERROR, &details) };
-        Self { type_name: type_name.to_owned(), retryable, failure: Box::new(failure), is_from_worker: false }
+        Self {
+            type_name: type_name.to_owned(),
+            retryable,
+            failure: Box::new(failure),
+            is_from_worker: false,
+            is_timeout: false,
+        }
     }
 }
 

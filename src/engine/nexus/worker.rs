@@ -37,7 +37,11 @@ pub fn reply(outcome: Outcome, is_cancel: bool) -> Result<Reply, HandlerError> {
 
 /// Returns the error of a task that no worker completed in time.
 pub fn timeout() -> HandlerError {
-    HandlerError { is_from_worker: true, ..HandlerError::new(ErrorType::UpstreamTimeout, "upstream timeout") }
+    HandlerError {
+        is_from_worker: true,
+        is_timeout: true,
+        ..HandlerError::new(ErrorType::UpstreamTimeout, "upstream timeout")
+    }
 }
 
 /// Returns the token of an asynchronous operation, from whichever field the worker's SDK uses.
@@ -75,6 +79,7 @@ fn handler_error(reported: &Failure) -> Result<HandlerError, Malformed> {
         retryable: failure::retry_override(info.retry_behavior()),
         failure: Box::new(failure::from_temporal(reported)?),
         is_from_worker: true,
+        is_timeout: false,
     })
 }
 

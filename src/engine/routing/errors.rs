@@ -6,6 +6,7 @@ use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_transport::PeerError;
+pub use bristlecone_transport::reason_of;
 
 use crate::shard::CallError;
 
@@ -48,7 +49,7 @@ pub(super) fn shard_failure(error: &CallError) -> Rejection {
         CallError::Busy | CallError::StateTooLarge { .. } => overloaded(&error.to_string()),
         CallError::NoRoom(error) => error.into(),
         CallError::OverBudget(exhausted) => (*exhausted).into(),
-        CallError::Quarantined(_) => reply::failed_precondition(format!("the workflow is quarantined: {error}")),
+        CallError::Quarantined(_) => reply::quarantined(&error.to_string()),
     }
 }
 

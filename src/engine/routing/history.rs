@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::{self, Budget};
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply::code;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
@@ -22,7 +23,7 @@ use crate::shard::history::{EventRange, ReadError, find_event};
 
 /// How long a request for the end of a history may run past its caller's deadline.
 const DEADLINE_GRACE: Duration = Duration::from_secs(2);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::constant("history_read", Duration::from_millis(50));
 
 /// Reads and follows workflow histories. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -101,7 +102,7 @@ impl HistoryClient {
             generation: 0,
         };
         let (me, peers) = (self.router.node_id(), self.router.peers());
-        let mut hint = None;
+        let (mut hint, mut retries) = (None, RETRY.begin().until(deadline));
         loop {
             let view = self.router.meta();
             let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
@@ -127,7 +128,7 @@ impl HistoryClient {
                 // which node leads now.
                 _ => {}
             }
-            if Instant::now() + RETRY_PAUSE >= deadline {
+            if !retries.has_next() {
                 let group_id = shard.map_or(0, |shard| shard.group_id);
                 return Err(unavailable(&format!("node {me} cannot read the history from shard {group_id}; retry")));
             }
@@ -139,7 +140,7 @@ impl HistoryClient {
             {
                 return Err(rejection);
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            retries.pause().await;
         }
     }
 

@@ -5,7 +5,8 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::reply::code;
+use bristlecone_base::retry::RetryPolicy;
+use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, Fence, SlotRange};
 use bristlecone_proto::node::{ListRemains, Remains, remains, request, response};
 use bristlecone_storage::state::keys::{self, Key, Slot};
@@ -23,7 +24,7 @@ use crate::metadata::slots;
 
 /// How long a fence waits for its shard. This is long enough for a failover.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(8);
-const FENCE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+const FENCE_RETRY: RetryPolicy = RetryPolicy::constant("fence", Duration::from_millis(100));
 
 /// Fences and inspects the data that a namespace has on all shards.
 #[derive(Debug)]
@@ -62,19 +63,16 @@ impl NamespaceData {
         let workflow_id = placeholder_id(asked.start, namespace_id);
         let entity =
             EntityId { namespace_id: namespace_id.to_string(), encoded_id: workflow_id, namespace: String::new() };
-        loop {
-            let rejection = match self.router.call(&entity, Fence {}, deadline).await {
-                Ok(fenced) => {
-                    let covered = fenced.map(|owned| asked.start..asked.end.min(slots::of_message(owned).end));
-                    return Ok((covered.as_ref().map(slots::to_message), ()));
-                }
-                Err(rejection) => rejection,
-            };
-            if rejection.code != code::UNAVAILABLE || Instant::now() + FENCE_RETRY_PAUSE >= deadline {
-                let (group, reason) = (self.router.owner_of(asked.start)?, rejection.message);
-                return Err(unavailable(&format!("shard {group} has not confirmed the change: {reason}")));
+        let fence = || self.router.call(&entity, Fence {}, deadline);
+        match FENCE_RETRY.begin().until(deadline).run(fence, reply::is_unavailable).await {
+            Ok(fenced) => {
+                let covered = fenced.map(|owned| asked.start..asked.end.min(slots::of_message(owned).end));
+                Ok((covered.as_ref().map(slots::to_message), ()))
             }
-            tokio::time::sleep(FENCE_RETRY_PAUSE).await;
+            Err(rejection) => {
+                let (group, reason) = (self.router.owner_of(asked.start)?, rejection.message);
+                Err(unavailable(&format!("shard {group} has not confirmed the change: {reason}")))
+            }
         }
     }
 

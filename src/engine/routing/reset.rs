@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
@@ -28,7 +29,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Tasks, compute};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use self::reader::{Chunk, ChunkSize, Reader};
 use super::errors::{deadline_exceeded, unavailable};
@@ -44,7 +45,8 @@ const BACKGROUND_RESETS_MAX: usize = 8;
 /// A reset in the background gets this many rounds, each of which ends with a transient failure or its timeout.
 const ROUNDS_MAX: u32 = 100;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
-const ROUND_PAUSE: Duration = Duration::from_secs(1);
+const ROUND_RETRY: RetryPolicy =
+    RetryPolicy::constant("staged_reset", Duration::from_secs(1)).with_attempts(ROUNDS_MAX);
 
 /// The resets that a node finishes after their calls have timed out. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -116,15 +118,16 @@ impl Resetter {
 
     /// Continues a staged reset after its call has ended.
     async fn finish(mut self) {
-        for round in 1..=ROUNDS_MAX {
+        let mut retries = ROUND_RETRY.begin();
+        loop {
             self.deadline = Instant::now() + ROUND_TIMEOUT;
             let Err(rejection) = self.run().await else { return };
-            if !reply::is_transient(&rejection) || self.staged.is_none() || round == ROUNDS_MAX {
+            if !reply::is_transient(&rejection) || self.staged.is_none() || !retries.has_next() {
                 let (namespace, workflow_id) = (self.entity.namespace.as_str(), self.entity.encoded_id.as_str());
                 tracing::warn!(namespace, workflow_id, reason = rejection.message, "reset failed after its call ended");
                 return;
             }
-            sleep(ROUND_PAUSE).await;
+            retries.pause().await;
         }
     }
 

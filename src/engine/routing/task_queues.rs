@@ -108,7 +108,8 @@ impl NamespaceData {
             let until = deadline.min(Instant::now() + BROKER_TIMEOUT);
             let pages = ask_members(brokers, |node| self.queues_of_node(node, selection, until)).await;
             if !pages.silent.is_empty() {
-                let nodes = name_nodes(&pages.silent);
+                let nodes = name_nodes(pages.silent.keys());
+                tracing::debug!(silent = ?pages.silent, "failed to list the task queues of some brokers");
                 return Err(unavailable(&format!("{nodes} did not report the pollers of task queues; retry")));
             }
             Ok(pages.by_node.into_values().collect())
@@ -116,13 +117,18 @@ impl NamespaceData {
         BROKER_RETRY.begin().until(deadline).run(attempt, |_| true).await
     }
 
-    async fn queues_of_node(&self, node: u64, selection: &QueueSelection, deadline: Instant) -> Option<QueuePage> {
+    async fn queues_of_node(
+        &self,
+        node: u64,
+        selection: &QueueSelection,
+        deadline: Instant,
+    ) -> std::result::Result<QueuePage, String> {
         if node == self.router.node_id() {
-            return Some(self.queues.list(selection.clone()));
+            return Ok(self.queues.list(selection.clone()));
         }
         match self.router.peers().ask(node, request::Kind::ListNodeQueues(selection.clone()), deadline).await {
-            Ok(Some(response::Kind::QueuePage(page))) => Some(page),
-            _ => None,
+            Ok(Some(response::Kind::QueuePage(page))) => Ok(page),
+            other => Err(super::errors::reason_of(other)),
         }
     }
 

@@ -48,11 +48,14 @@ const RETRY: RetryPolicy = RetryPolicy::exponential("outbox_delivery", Duration:
 /// The sender confirms its leadership again if the last confirmation is older than this.
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a leadership confirmation that reached no quorum.
-const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(50);
+const QUORUM_RETRY: RetryPolicy = RetryPolicy::constant("outbox_leadership_check", Duration::from_millis(50));
 /// How long a receipt outlives its row. This is long enough for every attempt to expire on any leader's clock.
 const RECEIPT_RETENTION: Duration = Duration::from_secs(12);
 /// Number of attempts to delete a receipt.
 const FORGET_ATTEMPTS: u32 = 10;
+const FORGET_RETRY: RetryPolicy = RetryPolicy::constant("receipt_deletion", BACKOFF_MAX).with_attempts(FORGET_ATTEMPTS);
+/// For a reply that does not fit into the sender's mailbox.
+const REPLY_RETRY: RetryPolicy = RetryPolicy::constant("outbox_reply", BACKOFF_MAX);
 
 /// The undelivered messages, queued by (sender, receiver). The head of each queue is in flight.
 #[derive(Debug, Default)]
@@ -175,7 +178,7 @@ pub struct Sender {
 impl Sender {
     /// Returns the expiry time for an attempt made now, or `None` if the epoch has ended. The next epoch then resends.
     async fn valid_until(&mut self) -> Option<UnixNanos> {
-        let mut now = self.ctx.clocks.wall();
+        let (mut now, mut retries) = (self.ctx.clocks.wall(), QUORUM_RETRY.begin());
         while now.saturating_sub(self.led_at) > nanos(LEADERSHIP_CHECK_INTERVAL) {
             match self.group.confirm(&self.epoch).await {
                 // Even after a slow confirmation, most of the validity period remains.
@@ -184,7 +187,7 @@ impl Sender {
                     break;
                 }
                 // Retry, because the epoch may continue and no other task would send the row during it.
-                Err(ReadError::NoQuorum) => tokio::time::sleep(QUORUM_RETRY_DELAY).await,
+                Err(ReadError::NoQuorum) => retries.pause().await,
                 Err(ReadError::NotLeader { .. } | ReadError::Stopped) => return None,
             }
             now = self.ctx.clocks.wall();
@@ -203,21 +206,20 @@ pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Se
     let mut message = ShardMessage::one_way(sender, input::Kind::OutboxReply(answer));
     while let Err(back) = from.mailbox.push(message) {
         message = *back;
-        tokio::time::sleep(BACKOFF_MAX).await;
+        tokio::time::sleep(REPLY_RETRY.pause_after(1)).await;
     }
 }
 
 /// Asks the receiver to delete its receipt, after every duplicate of the message has expired.
 pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, target: EntityId) {
     tokio::time::sleep(RECEIPT_RETENTION).await;
-    for _ in 0..FORGET_ATTEMPTS {
+    let send = || {
         let forget = DropReceipt { sender: Some(sender.clone()), sequence };
         let input = Input { kind: Some(input::Kind::DropReceipt(forget)), origin: None };
-        if ctx.cluster.deliver(&target, input, Instant::now() + ATTEMPT_TIMEOUT).await.is_ok() {
-            return;
-        }
-        tokio::time::sleep(BACKOFF_MAX).await;
-    }
+        ctx.cluster.deliver(&target, input, Instant::now() + ATTEMPT_TIMEOUT)
+    };
+    // Boxed, because one task per message spends most of its life in the wait above.
+    drop(Box::pin(FORGET_RETRY.begin().run(send, |_| true)).await);
 }
 
 async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Option<Reply> {

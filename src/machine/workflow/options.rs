@@ -31,7 +31,6 @@ use crate::versioning::{legacy_string, of_override, parse_legacy, version_string
 use crate::workflow::{routing, time_skipping};
 use crate::{Step, admission, reply, validate};
 
-const NOT_IN_QUEUE: &str = "is not present in task queue";
 const TIME_SKIPPING_PATH: &str = "time_skipping_config";
 
 /// Handles UpdateWorkflowExecutionOptions.
@@ -225,12 +224,13 @@ pub(crate) fn check_override(draft: &Draft<'_>, requested: &VersioningOverride, 
     let missing = version.filter(|it| !ctx.namespaces.version_has_queue(namespace_id, it, TaskKind::Workflow, queue));
     let Some(version) = missing.as_ref().map(version_string) else { return Ok(()) };
     ctx.namespaces.note_missing();
-    Err(reply::failed_precondition(format!("Pinned version '{version}' {NOT_IN_QUEUE} '{queue}' of type 'Workflow'")))
+    let message = format!("Pinned version '{version}' is not present in task queue '{queue}' of type 'Workflow'");
+    Err(reply::caused_by(reply::Cause::VersionNotInQueue, message))
 }
 
 /// Returns whether [`check_override`] rejected a version because it has never polled the queue.
 pub(crate) fn is_version_not_in_queue(rejection: &Rejection) -> bool {
-    rejection.code == reply::code::FAILED_PRECONDITION && rejection.message.contains(NOT_IN_QUEUE)
+    rejection.cause() == reply::Cause::VersionNotInQueue
 }
 
 /// Checks that an override is complete and consistent.

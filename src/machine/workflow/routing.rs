@@ -28,13 +28,13 @@ use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::reply;
 use crate::time::{nanos, timestamp};
-use crate::versioning::{MISROUTED, RAMPING_KEY, Route, Target, parse, version_or_empty, version_string};
+use crate::versioning::{RAMPING_KEY, Route, Target, parse, version_or_empty, version_string};
 use crate::workflow::options;
 use crate::workflow::workflow_task::leave_sticky_queue;
 
 /// Returns the rejection for a claim by a version that may not start the task now.
 pub(crate) fn misrouted() -> Rejection {
-    reply::failed_precondition(MISROUTED)
+    reply::caused_by(reply::Cause::Misrouted, "the worker's deployment version may not start this task now")
 }
 
 /// Returns the behavior and the version that route the run's tasks. A transition takes precedence over an override.

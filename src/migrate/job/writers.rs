@@ -87,7 +87,7 @@ impl Session<'_> {
         let Responses { by_node, silent } = self.ask_proxies(ask, ASK_TIMEOUT).await;
         let peers = self.ctx.router.peers();
         let running: BTreeSet<u64> =
-            silent.iter().copied().filter(|node| peers.heard_within(*node, SILENCE_MAX)).collect();
+            silent.keys().copied().filter(|node| peers.heard_within(*node, SILENCE_MAX)).collect();
         if !running.is_empty() {
             return Err(Error::Transient(format!(
                 "{} did not report the calls forwarded to Temporal",
@@ -96,7 +96,7 @@ impl Session<'_> {
         }
         let forwarded: BTreeSet<u64> = by_node.values().flat_map(|reply| &reply.writers).copied().collect();
         let remembered = by_node.values().map(|reply| Some(Duration::from_millis(reply.memory_ms)));
-        let silences = silent.iter().map(|node| peers.last_heard(*node).map(|time| time.elapsed()));
+        let silences = silent.keys().map(|node| peers.last_heard(*node).map(|time| time.elapsed()));
         let known_since = forwarding_known_since(self.ctx.clock.wall(), remembered.chain(silences));
         let mut progress = self.progress.lock();
         for writer in writers {
@@ -131,18 +131,23 @@ impl Session<'_> {
         ask_members(members, |node_id| self.ask_proxy(node_id, ask.clone(), deadline)).await
     }
 
-    async fn ask_proxy(&self, node_id: u64, ask: AskGateway, deadline: Instant) -> Option<GatewayReply> {
+    async fn ask_proxy(
+        &self,
+        node_id: u64,
+        ask: AskGateway,
+        deadline: Instant,
+    ) -> std::result::Result<GatewayReply, String> {
         let peers = self.ctx.router.peers();
         if node_id == self.ctx.router.node_id() {
-            return Some(self.ctx.meta.serve_gateway(ask, deadline).await);
+            return Ok(self.ctx.meta.serve_gateway(ask, deadline).await);
         }
-        if peers.heard_lately(node_id)
-            && let Ok(Some(response::Kind::Gateway(reply))) =
-                peers.ask(node_id, request::Kind::AskGateway(ask), deadline).await
-        {
-            return Some(reply);
+        if !peers.heard_lately(node_id) {
+            return Err("it is presumed down".to_string());
         }
-        None
+        match peers.ask(node_id, request::Kind::AskGateway(ask), deadline).await {
+            Ok(Some(response::Kind::Gateway(reply))) => Ok(reply),
+            other => Err(bristlecone_engine::routing::errors::reason_of(other)),
+        }
     }
 
     /// Looks for writes that this cluster lacks until the watch period ends, and then completes the migration.

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_base::tls::format_time;
 use bristlecone_engine::metadata::{Meta, MetaView};
 use bristlecone_proto::node::{PeerCredentialsChange, meta_call, peer_credentials_change};
@@ -13,7 +14,7 @@ use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Authority, Keyring};
 use bristlecone_storage::runtime::{next_tick, tick};
 use bristlecone_transport::tls::{authority, token};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::rotation::{self, Step};
 use super::{Shared, sharing};
@@ -21,7 +22,7 @@ use super::{Shared, sharing};
 /// Interval between checks for a certificate that is due for renewal, and for reloaded files.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a failed step.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY: RetryPolicy = RetryPolicy::constant("keyring", Duration::from_millis(500));
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between the read barriers that confirm that the view lists every member.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
@@ -92,7 +93,7 @@ pub(super) async fn maintain_keyring(shared: Arc<Shared>, meta: Meta, seeds: Vec
                     tracing::warn!("failed to update this node's keys for node TLS; will retry: {error:#}");
                     warn_at = None;
                 }
-                sleep(RETRY_PAUSE).await;
+                RETRY.begin().pause().await;
             }
         }
     }

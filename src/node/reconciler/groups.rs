@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::membership::{LAG_MAX, Situation, Step, ready_replicas};
 use super::{
-    Ineligible, PASS_INTERVAL, Pace, REPORT_TIMEOUT, REST_MAX, ReconcilerContext, accepts_leadership, alive,
+    Ineligible, PASS_INTERVAL, Pace, REPORT_TIMEOUT, REST_MAX, RETRY, ReconcilerContext, accepts_leadership, alive,
     ineligibility,
 };
 
@@ -82,7 +82,7 @@ async fn lead(ctx: &ReconcilerContext, group: &Group) {
             Ok(Pass::Settled) => pace.rest(async { drop(leadership.changed().await) }, next_tick(REST_MAX)).await,
             Err(error) => {
                 tracing::info!(group = group.id(), %error, "group reconciliation failed; will retry");
-                tokio::time::sleep(PASS_INTERVAL).await;
+                RETRY.begin().pause().await;
             }
         }
     }

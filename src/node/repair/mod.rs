@@ -28,6 +28,7 @@ use anyhow::{Context, anyhow};
 use bristlecone_proto::record::repair::Phase;
 use bristlecone_proto::record::{Divergence, Repair};
 use bristlecone_raft::Group;
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::runtime::next_tick;
 use bristlecone_storage::state::{self, StateStore};
 use tokio::time::{sleep, timeout_at};
@@ -143,18 +144,19 @@ pub(super) async fn damaged(env: &Env, ctx: &ReconcilerContext) -> String {
 }
 
 /// Decides how a running node ends after a `failure`, and records the damage if it will repair itself.
-pub(super) fn after_failure(node: &Node, failure: String) -> Ending {
+pub(super) fn after_failure(node: &Node, failure: FatalError) -> Ending {
     let (env, health) = (&node.env, &node.reconciler.health);
     let Some(reason) = damage(env, health).filter(|_| env.repairable.is_some()) else { return Ending::Failed(failure) };
     if node.reconciler.peers.remembered_addresses().is_empty() {
-        return Ending::Failed(format!("{reason}; there is no other node to repair it from; {ONLY_COPY_ADVICE}"));
+        let message = format!("{reason}; there is no other node to repair it from; {ONLY_COPY_ADVICE}");
+        return Ending::Failed(FatalError::other(message));
     }
     health.set_fence(Some(format!("the node is restarting to repair its state store: {reason}")));
     health.set_unready_reason(None);
     match env.data_dir(&node.config).and_then(|dir| begin(&dir, &reason, health.repair.divergences())) {
         Ok(true) => Ending::Restart(Restart { reason }),
         Ok(false) => Ending::Failed(failure),
-        Err(error) => Ending::Failed(format!("{error:#}")),
+        Err(error) => Ending::Failed(super::flatten(&error)),
     }
 }
 

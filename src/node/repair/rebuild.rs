@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use bristlecone_base::node_health::{Clocks, clocks};
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_control::peer_service::PeerHandler;
 use bristlecone_engine::metadata::{MetaView, group_name};
 use bristlecone_proto::node::{Notice, StopPhase, notice};
@@ -20,6 +21,7 @@ use bristlecone_proto::record::Repair;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::repair::Phase;
 use bristlecone_raft::{Env as RaftEnv, Error as RaftError, Rebuild};
+use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::planted;
 use bristlecone_transport::Peers;
 use tokio::sync::watch;
@@ -32,9 +34,9 @@ use super::{ONLY_COPY_ADVICE, Repairable, Restart, publish_history, recent_repai
 
 /// A node that has been repaired this often recently has a lasting fault, and stops instead.
 const RECENT_REPAIRS_MAX: usize = 3;
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// The longest pause between rounds of fetches. A failed fetch may have cost its source a whole export.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The pauses between rounds of fetches grow, because a failed fetch may have cost its source a whole export.
+const RETRY: RetryPolicy = RetryPolicy::exponential("repair_fetch", Duration::from_millis(250), Duration::from_secs(8));
 
 /// The parts of a starting node that a repair uses. Its identity is established, and its log is open.
 #[derive(Debug)]
@@ -66,7 +68,7 @@ impl Repairer<'_> {
             Err(error) => {
                 // Free the space. If this fails, the next repair does it.
                 drop(files.remove_replacement());
-                anyhow!("{}; {error:#}", record.reason)
+                FatalError { message: format!("{}; {error:#}", record.reason), ..crate::flatten(&error) }.into()
             }
         }
     }
@@ -84,7 +86,7 @@ impl Repairer<'_> {
         self.server.set_repairing(rebuild.clone(), self.node_id, Arc::clone(&self.ports.health));
         self.wait_for_room().await?;
         self.copy_sound_groups(&rebuild).await?;
-        let mut pause = RETRY_PAUSE;
+        let mut retries = RETRY.begin();
         while !rebuild.missing().is_empty() {
             let mut problems = Vec::new();
             for group in rebuild.missing() {
@@ -96,8 +98,7 @@ impl Repairer<'_> {
             }
             if let Some(problem) = problems.first() {
                 self.report(problem);
-                sleep(pause).await;
-                pause = (pause + RETRY_PAUSE).min(RETRY_PAUSE_MAX);
+                retries.pause().await;
             }
         }
         Ok(())
@@ -131,7 +132,7 @@ impl Repairer<'_> {
                 0 => return Ok(()),
                 mib => self.report(&format!("waiting for {mib} MiB more free disk space")),
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(SPACE_CHECK_INTERVAL).await;
         }
     }
 

@@ -330,9 +330,11 @@ impl Settings {
     /// The file cannot be read, or has an invalid setting.
     pub fn from_file(path: &Path) -> anyhow::Result<Self> {
         let text = config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
-        let parsed = toml::from_str(&text).map_err(|mut error| {
+        let parsed = toml::from_str(&text).map_err(|mut error: toml::de::Error| {
             // The message quotes the offending line, which must not reveal a token.
-            if error.to_string().lines().any(|line| line.contains('|') && line.contains("token")) {
+            let offset = error.span().map_or(0, |span| span.start).min(text.len().saturating_sub(1));
+            let number = text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+            if text.lines().nth(number).is_none_or(|line| line.contains("token")) {
                 error.set_input(None);
             }
             error
@@ -343,70 +345,22 @@ impl Settings {
     /// Fills in each unset setting from `other`, unless one of its [alternatives](ALTERNATIVES) is set.
     pub fn or(self, other: Self) -> Self {
         let other = other.without_alternatives_to(&self);
-        Self {
-            data_dir: self.data_dir.or(other.data_dir),
-            node_name: self.node_name.or(other.node_name),
-            listen: self.listen.or(other.listen),
-            internal_listen: self.internal_listen.or(other.internal_listen),
-            advertise: self.advertise.or(other.advertise),
-            internal_advertise: self.internal_advertise.or(other.internal_advertise),
-            bootstrap: self.bootstrap.or(other.bootstrap),
-            bootstrap_expect: self.bootstrap_expect.or(other.bootstrap_expect),
-            test_shards: self.test_shards.or(other.test_shards),
-            replication_factor: self.replication_factor.or(other.replication_factor),
-            join: self.join.or(other.join),
-            replace_after: self.replace_after.or(other.replace_after),
-            locality: self.locality.or(other.locality),
-            namespaces: self.namespaces.or(other.namespaces),
-            http_port: self.http_port.or(other.http_port),
-            no_http: self.no_http.or(other.no_http),
-            ui_port: self.ui_port.or(other.ui_port),
-            ui_ip: self.ui_ip.or(other.ui_ip),
-            ui_public_path: self.ui_public_path.or(other.ui_public_path),
-            ui_codec_endpoint: self.ui_codec_endpoint.or(other.ui_codec_endpoint),
-            ui_codec_auth: self.ui_codec_auth.or(other.ui_codec_auth),
-            headless: self.headless.or(other.headless),
-            metrics_port: self.metrics_port.or(other.metrics_port),
-            otlp_endpoint: self.otlp_endpoint.or(other.otlp_endpoint),
-            otlp_protocol: self.otlp_protocol.or(other.otlp_protocol),
-            otlp_sample_ratio: self.otlp_sample_ratio.or(other.otlp_sample_ratio),
-            otlp_spans_per_second: self.otlp_spans_per_second.or(other.otlp_spans_per_second),
-            otlp_service_name: self.otlp_service_name.or(other.otlp_service_name),
-            otlp_headers_file: self.otlp_headers_file.or(other.otlp_headers_file),
-            otlp_ca: self.otlp_ca.or(other.otlp_ca),
-            otlp_cert: self.otlp_cert.or(other.otlp_cert),
-            otlp_key: self.otlp_key.or(other.otlp_key),
-            otel_variables: self.otel_variables,
-            auth_config: self.auth_config.or(other.auth_config),
-            admin_key_file: self.admin_key_file.or(other.admin_key_file),
-            backup_key_file: self.backup_key_file.or(other.backup_key_file),
-            archival_uri: self.archival_uri.or(other.archival_uri),
-            archival_allow: self.archival_allow.or(other.archival_allow),
-            archival_default: self.archival_default.or(other.archival_default),
-            archival_key_file: self.archival_key_file.or(other.archival_key_file),
-            memory_limit: self.memory_limit.or(other.memory_limit),
-            shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
-            feature_level_max: self.feature_level_max.or(other.feature_level_max),
-            test_feature_level: self.test_feature_level.or(other.test_feature_level),
-            join_token: self.join_token.or(other.join_token),
-            join_token_file: self.join_token_file.or(other.join_token_file),
-            peer_cert: self.peer_cert.or(other.peer_cert),
-            peer_key: self.peer_key.or(other.peer_key),
-            peer_ca: self.peer_ca.or(other.peer_ca),
-            peer_name: self.peer_name.or(other.peer_name),
-            log_level: self.log_level.or(other.log_level),
-            audit_log: self.audit_log.or(other.audit_log),
-            log_format: self.log_format.or(other.log_format),
-            set: self.set.or(other.set),
-            dynamic_config: self.dynamic_config.or(other.dynamic_config),
-            tls_dir: self.tls_dir.or(other.tls_dir),
-            tls_cert: self.tls_cert.or(other.tls_cert),
-            tls_key: self.tls_key.or(other.tls_key),
-            tls_client_ca: self.tls_client_ca.or(other.tls_client_ca),
-            tls_client_auth: self.tls_client_auth.or(other.tls_client_auth),
-            tls_min_version: self.tls_min_version.or(other.tls_min_version),
-            metrics_insecure: self.metrics_insecure.or(other.metrics_insecure),
-            insecure: self.insecure.or(other.insecure),
+        // The compiler reports a setting that is missing from the list.
+        macro_rules! merge {
+            ($($field:ident)*) => {
+                Self { $($field: self.$field.or(other.$field),)* otel_variables: self.otel_variables }
+            };
+        }
+        merge! {
+            data_dir node_name listen internal_listen advertise internal_advertise bootstrap bootstrap_expect
+            test_shards replication_factor join replace_after locality namespaces http_port no_http ui_port ui_ip
+            ui_public_path ui_codec_endpoint ui_codec_auth headless metrics_port otlp_endpoint otlp_protocol
+            otlp_sample_ratio
+            otlp_spans_per_second otlp_service_name otlp_headers_file otlp_ca otlp_cert otlp_key auth_config
+            admin_key_file backup_key_file archival_uri archival_allow archival_default archival_key_file memory_limit
+            shutdown_delay feature_level_max join_token join_token_file peer_cert peer_key peer_ca peer_name log_level
+            audit_log log_format set dynamic_config tls_dir tls_cert tls_key tls_client_ca tls_client_auth
+            tls_min_version metrics_insecure insecure test_feature_level
         }
     }
 

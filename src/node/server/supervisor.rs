@@ -57,10 +57,12 @@ pub(super) struct Running {
 /// Receives the cause of a requested stop, for the log.
 pub(super) type StopRequests = watch::Receiver<Option<&'static str>>;
 
-/// How one start of a node has ended, unless it failed.
+/// How one start of a node has ended, unless it failed for good.
 enum Life {
     Stopped,
     Restart(Restart),
+    /// A write to a full disk failed. This is the outcome if the node is not started again.
+    DiskFull(Error),
 }
 
 /// Starts a node, runs it until it ends, and releases its resources.
@@ -77,15 +79,16 @@ pub(super) async fn supervise(mut config: NodeConfig, stop: StopRequests, progre
                 tracing::info!("restarting the node to repair its state store");
                 (restart.to_string(), Duration::ZERO)
             }
-            Err(Error::Start(reason) | Error::Failed(reason)) if is_full_disk(&reason) && stop.borrow().is_none() => {
+            Ok(Life::DiskFull(error)) if stop.borrow().is_none() => {
+                let reason = error.to_string();
                 tracing::error!(reason, "restarting the node after a write to a full disk");
                 (reason, FULL_DISK_PAUSE)
             }
             Ok(Life::Restart(_) | Life::Stopped) => break (Ok(()), Some(resources)),
-            Err(error) if has_run && error != Error::Removed => {
+            Ok(Life::DiskFull(error)) | Err(error) if has_run && error != Error::Removed => {
                 break (Err(Error::Failed(error.to_string())), Some(resources));
             }
-            Err(error) => break (Err(error), Some(resources)),
+            Ok(Life::DiskFull(error)) | Err(error) => break (Err(error), Some(resources)),
         };
         if let Some(running) = &progress.borrow().running {
             has_run = true;
@@ -110,7 +113,6 @@ async fn live(
     mut stop: StopRequests,
     progress: &watch::Sender<Progress>,
 ) -> Result<Life, Error> {
-    let ended = |error: anyhow::Error| error.downcast().map(Life::Restart).map_err(|error| Error::startup(&error));
     let mut starting = Box::pin(crate::launch(config, resources));
     let started = tokio::select! {
         biased;
@@ -119,7 +121,7 @@ async fn live(
             return match timeout(START_GRACE, starting).await {
                 // Skip the shutdown delay: the node was never ready, so no load balancer routes to it.
                 Ok(Ok(node)) => node.stop(Duration::ZERO).await.map(|()| Life::Stopped).map_err(Error::Failed),
-                Ok(Err(error)) => ended(error),
+                Ok(Err(error)) => after_failed_start(error),
                 Err(_) => Ok(Life::Stopped),
             };
         }
@@ -127,12 +129,13 @@ async fn live(
     };
     let mut node = match started {
         Ok(node) => node,
-        Err(error) => return ended(error),
+        Err(error) => return after_failed_start(error),
     };
     progress.send_modify(|progress| progress.running = Some(Running::of(&node)));
     let (cause, outcome) = tokio::select! {
         ending = node.ending() => match ending {
-            Ending::Failed(reason) => return Err(Error::Failed(reason)),
+            Ending::Failed(error) if error.is_disk_full => return Ok(Life::DiskFull(Error::Failed(error.message))),
+            Ending::Failed(error) => return Err(Error::Failed(error.message)),
             Ending::Restart(restart) => return Ok(Life::Restart(restart)),
             Ending::Retired => ("removal from the cluster", Err(Error::Removed)),
         },
@@ -143,10 +146,12 @@ async fn live(
     node.stop(delay).await.map_err(Error::Failed).and(outcome)
 }
 
-/// Failures arrive as text, because they cross RocksDB and openraft. Both quote the operating system's message.
-fn is_full_disk(reason: &str) -> bool {
-    let reason = reason.to_lowercase();
-    ["no space left", "disk is full", "disk quota exceeded"].iter().any(|text| reason.contains(text))
+fn after_failed_start(error: anyhow::Error) -> Result<Life, Error> {
+    match error.downcast() {
+        Ok(restart) => Ok(Life::Restart(restart)),
+        Err(error) if crate::flatten(&error).is_disk_full => Ok(Life::DiskFull(Error::startup(&error))),
+        Err(error) => Err(Error::startup(&error)),
+    }
 }
 
 /// Replaces each port 0 with the port that the node got, so that its addresses stay valid after a restart.
@@ -183,5 +188,27 @@ impl Running {
         };
         let (dynamic, guard) = (Arc::clone(node.dynamic()), Arc::downgrade(node.guard()));
         Self { info, health: node.internals().health, dynamic, guard }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use bristlecone_storage::fatal::FatalError;
+    use bristlecone_storage::log::LogError;
+    use bristlecone_storage::state;
+
+    use super::*;
+
+    #[test]
+    fn a_start_is_repeated_after_a_full_disk_whatever_the_message_says() {
+        let restarts = |error: anyhow::Error| after_failed_start(error.context("cannot start")).is_ok();
+        let in_raft = |error: &state::Error| bristlecone_raft::Error::Storage(FatalError::of(error));
+        assert!(restarts(io::Error::from(io::ErrorKind::QuotaExceeded).into()));
+        assert!(restarts(LogError::Full("".into()).into()));
+        assert!(restarts(in_raft(&state::Error::Full(String::new())).into()));
+        assert!(!restarts(in_raft(&state::Error::Io("/no space left/state".into())).into()));
+        assert!(!restarts(anyhow::anyhow!("the seed rejected the join: its disk is full")));
     }
 }

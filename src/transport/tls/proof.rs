@@ -12,11 +12,9 @@ use super::credentials::{Names, key_digest};
 use super::{Credentials, PeerTls, Side, count_failure};
 use crate::stream::ConnectionError;
 
-/// Why a connection ends after a change of this node's credentials.
-pub(crate) const WITHDRAWN: ConnectionError =
-    ConnectionError::Superseded("the peer's CA, key or join token is no longer accepted");
-/// How long such a connection may take to deliver the notices that are already on their way. A CA rotation ends healthy
-/// connections, and a lost task delivery would stall its activity until it times out.
+/// How long a connection that ends after a change of the credentials may take to deliver the notices that are already
+/// on their way. A CA rotation ends healthy connections, and a lost task delivery would stall its activity until it
+/// times out.
 pub(crate) const LINGER: Duration = Duration::from_millis(500);
 
 /// A peer's proof of identity. It holds no secrets.
@@ -93,12 +91,12 @@ impl Proof {
         Arc::new(PeerCredential { key: evidence.chain.first().map(key_digest).unwrap_or_default(), token_id })
     }
 
-    /// Waits until this node's credentials no longer accept the peer, and returns [`WITHDRAWN`].
+    /// Waits until this node's credentials no longer accept the peer, and returns [`ConnectionError::Withdrawn`].
     pub(crate) async fn withdrawn(&self) -> ConnectionError {
         let Self::Tls(evidence) = self else { return std::future::pending().await };
         // Cannot fail: the sender lives in `evidence`.
         drop(evidence.tls.credentials.subscribe().wait_for(|credentials| !evidence.satisfies(credentials)).await);
-        WITHDRAWN
+        ConnectionError::Withdrawn
     }
 
     fn basis(&self) -> Option<&Basis> {

@@ -1,6 +1,7 @@
 //! Log errors, grouped by what the caller can do about them.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// An error from the segment log.
@@ -9,7 +10,7 @@ pub enum LogError {
     /// A write or sync failed. The log persists nothing further and does not retry. The node must exit.
     #[error("the log stopped after an I/O error: {0}")]
     Poisoned(Arc<str>),
-    /// The disk was full when a new segment was needed. The log stops as for [`LogError::Poisoned`]. After a restart
+    /// The disk was full when a file was needed. The log stops as for [`LogError::Poisoned`]. After a restart
     /// it serves reads, and it accepts writes again once there is free space.
     #[error("the log stopped because the disk is full: {0}")]
     Full(Arc<str>),
@@ -33,6 +34,14 @@ pub enum LogError {
     /// The log could not be opened for a reason other than corruption, such as missing permissions.
     #[error("cannot open the log: {0}")]
     Open(Arc<str>),
+}
+
+impl LogError {
+    /// Converts a failure to use the file at `path` while the log is opened.
+    pub(super) fn opening(path: &Path, error: &io::Error) -> Self {
+        let what = format!("{}: {error}", path.display()).into();
+        if crate::fatal::is_disk_full(error) { Self::Full(what) } else { Self::Open(what) }
+    }
 }
 
 /// The location and nature of corruption in the log.

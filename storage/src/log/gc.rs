@@ -6,7 +6,6 @@
 //! cannot pin old segments indefinitely. An entry is read from its old location until the batch with the copy is
 //! synced, and the old segment is freed only by a later record. A crash at any point leaves at least one copy.
 
-use std::io;
 use std::time::Instant;
 
 use super::error::LogError;
@@ -62,7 +61,7 @@ fn prepare(shared: &Shared) -> Result<(), LogError> {
         return Ok(());
     }
     match shared.files.prepare(shared.options.segment_bytes) {
-        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+        Err(error) if crate::fatal::is_disk_full(&error) => {
             tracing::warn!(%error, "failed to preallocate a log segment: out of disk space");
             Ok(())
         }

@@ -66,7 +66,7 @@ mod tests;
 
 use std::fmt;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -176,7 +176,8 @@ impl Log {
     /// # Errors
     /// - [`LogError::Corrupt`]: synced data is corrupt or missing. Nothing on disk was changed.
     /// - [`LogError::Open`]: a file could not be opened or written, or a thread could not be started.
-    /// - [`LogError::Full`], [`LogError::Poisoned`]: the first batch of a new log could not be written.
+    /// - [`LogError::Full`]: the disk is full.
+    /// - [`LogError::Poisoned`]: the first batch of a new log could not be written.
     pub async fn open(
         vfs: Arc<dyn Vfs>,
         dir: PathBuf,
@@ -205,15 +206,14 @@ impl Log {
         let threads = tasks.has_threads();
         let (shared, position) = tasks
             .blocking(move || {
-                let failed = |path: &Path, error| LogError::Open(format!("{}: {error}", path.display()).into());
-                let open_error = |error: std::io::Error| failed(&dir, error);
+                let open_error = |error: std::io::Error| LogError::opening(&dir, &error);
                 let (files, found) = Files::open(Arc::clone(&vfs), dir.clone()).map_err(open_error)?;
                 let path = mark_path(&dir);
                 let marked = mark::read(&*vfs, &path, Open::Existing, expect == Expect::LogAndMark)?;
                 let Recovered { state, position } =
                     recover::recover(&files, found, marked.as_ref(), expect, options.bounded())?;
                 let mark = Mark::store(&*vfs, path.clone(), &position, marked.is_some());
-                let mark = mark.map_err(|error| failed(&path, error))?;
+                let mark = mark.map_err(|error| LogError::opening(&path, &error))?;
                 if state.head == 0 {
                     // Preallocate the first segment so that the first append does not wait for it.
                     files.prepare(state.options.segment_bytes).map_err(open_error)?;
@@ -397,6 +397,11 @@ impl Log {
             queued_bytes: state.queued_bytes,
             syncs: state.syncs,
         }
+    }
+
+    /// Returns whether the log has stopped because the disk is full.
+    pub fn is_full(&self) -> bool {
+        matches!(self.owner.shared.state.lock().phase, Phase::Stopped(LogError::Full(_)))
     }
 
     /// Registers a hook that runs when a disk error stops the log, before any callback receives the error. If that has

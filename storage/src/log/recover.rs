@@ -308,5 +308,5 @@ fn wipe(file: &SegmentFile) -> io::Result<()> {
 }
 
 fn open_error(file: &SegmentFile, error: &io::Error) -> LogError {
-    LogError::Open(format!("{}: {error}", file.path.display()).into())
+    LogError::opening(&file.path, error)
 }

@@ -192,8 +192,5 @@ pub(super) fn segment_file_error(shared: &Shared, error: &io::Error) -> LogError
 }
 
 fn classify(what: String, error: &io::Error) -> LogError {
-    match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => LogError::Full(what.into()),
-        _ => LogError::Poisoned(what.into()),
-    }
+    if crate::fatal::is_disk_full(error) { LogError::Full(what.into()) } else { LogError::Poisoned(what.into()) }
 }

@@ -1,7 +1,5 @@
 //! State store errors, grouped by what the caller can do about them.
 
-use thiserror::Error;
-
 /// The result of a state store operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -9,7 +7,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 ///
 /// Except for `Invalid` and `Unsupported`, an error means that the store, or the file named in the error, can no
 /// longer be used. A failure to write snapshot files affects only that export.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The disk is full and the store is poisoned. Free some space, then reopen it.
     #[error("no space left for the state store: {0}")]
@@ -28,7 +26,7 @@ pub enum Error {
     Io(String),
     /// The store stopped after the given earlier error and rejects all operations.
     #[error("the state store has stopped: {0}")]
-    Poisoned(String),
+    Poisoned(Box<Error>),
     /// The call violated its contract and had no effect.
     #[error("invalid use of the state store: {0}")]
     Invalid(String),

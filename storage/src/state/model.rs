@@ -61,7 +61,7 @@ struct State {
     unflushed_bytes: usize,
     full: bool,
     stalled: bool,
-    poisoned: Option<String>,
+    poisoned: Option<Error>,
     miscoalesced: Option<Bytes>,
 }
 
@@ -94,7 +94,7 @@ impl ModelStore {
     /// Simulates a crash: poisons this store and returns a reopened one that contains only the durable rows.
     pub fn crash(&self) -> Self {
         let mut state = self.state.write();
-        state.poisoned = Some("simulated crash".into());
+        state.poisoned = Some(Error::Io("simulated crash".into()));
         drop(state);
         self.durable_copy()
     }
@@ -157,7 +157,7 @@ impl ModelStore {
     }
 
     fn poison(&self, state: &mut State, error: Error) -> Error {
-        state.poisoned.get_or_insert_with(|| error.to_string());
+        state.poisoned.get_or_insert_with(|| error.clone());
         error
     }
 }
@@ -231,7 +231,7 @@ impl Tables {
 impl State {
     fn check_running(&self) -> Result<()> {
         match &self.poisoned {
-            Some(reason) => Err(Error::Poisoned(reason.clone())),
+            Some(first) => Err(Error::Poisoned(Box::new(first.clone()))),
             None => Ok(()),
         }
     }

@@ -15,6 +15,7 @@
 //! RocksDB's automatic recovery from background errors is disabled, so a failed operation is never retried.
 
 mod integrity;
+mod messages;
 mod reclaim;
 mod sst;
 #[cfg(test)]
@@ -35,8 +36,7 @@ use metrics::{Histogram, histogram};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::statistics::Ticker;
 use rocksdb::{
-    Cache, DB, DBRawIterator, Env, ErrorKind, IngestExternalFileOptions, Options, ReadOptions, ReadTier, Snapshot,
-    properties,
+    Cache, DB, DBRawIterator, Env, IngestExternalFileOptions, Options, ReadOptions, ReadTier, Snapshot, properties,
 };
 
 use super::batch::Batch;
@@ -48,8 +48,10 @@ use super::snapshot;
 use super::store::{
     Activity, Cursor, Direction, Probe, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
 };
+use crate::fatal::is_disk_full;
 use crate::vfs::{RealVfs, Vfs};
 use integrity::ManifestMark;
+use messages::classify;
 use reclaim::Reclaimer;
 use sst::SstSink;
 use throttle::CompactionThrottle;
@@ -73,7 +75,7 @@ pub struct RocksStore {
     /// When each write that has to wait began, oldest first.
     blocked_writes: Mutex<Vec<Instant>>,
     /// The error that stopped the store.
-    poisoned: OnceLock<String>,
+    poisoned: OnceLock<Error>,
     corruption: OnceLock<Error>,
     options: RocksOptions,
     /// `None` for an in-memory store.
@@ -177,14 +179,14 @@ impl RocksStore {
 
     fn check_running(&self) -> Result<()> {
         match self.poisoned.get() {
-            Some(reason) => Err(Error::Poisoned(reason.clone())),
+            Some(first) => Err(Error::Poisoned(Box::new(first.clone()))),
             None => Ok(()),
         }
     }
 
     fn poison(&self, error: Error) -> Error {
         // Keep the first error if there are several.
-        let _ = self.poisoned.set(error.to_string());
+        let _ = self.poisoned.set(error.clone());
         error
     }
 
@@ -576,15 +578,6 @@ impl View for RocksView<'_> {
 const FAMILY: &str = "default";
 const BULK_READ_BYTES: usize = 1 << 20;
 
-/// Operating system errors that do not indicate corruption.
-const ACCESS_ERRORS: [&str; 5] = [
-    "Input/output error",
-    "Permission denied",
-    "Operation not permitted",
-    "Read-only file system",
-    "Too many open files",
-];
-
 /// Target size of each part of a verification. A part has at least one slot.
 const VERIFY_PART_BYTES: u64 = 64 << 20;
 /// Maximum number of additional open files during a verification. This is RocksDB's minimum, which is enough because
@@ -692,27 +685,5 @@ impl Cursor for RocksCursor<'_> {
 
 fn io_error(path: &Path, error: &io::Error) -> Error {
     let text = format!("{}: {error}", path.display());
-    if error.kind() == io::ErrorKind::StorageFull { Error::Full(text) } else { Error::Io(text) }
-}
-
-fn classify(error: rocksdb::Error) -> Error {
-    let (kind, text) = (error.kind(), error.into_string());
-    if text.contains("No space left on device") {
-        return Error::Full(text);
-    }
-    match kind {
-        // RocksDB reports a table that it cannot open as a corrupt manifest.
-        _ if ACCESS_ERRORS.iter().any(|cause| text.contains(cause)) => {
-            Error::Io(text.split(" The file ").next().unwrap_or(&text).replace("Corruption: ", ""))
-        }
-        ErrorKind::Corruption => Error::Corrupt { file: file_in(&text).unwrap_or("state").to_owned(), detail: text },
-        _ => Error::Io(text),
-    }
-}
-
-/// Extracts the file name from a RocksDB error message.
-fn file_in(text: &str) -> Option<&str> {
-    let mut words = text.split([' ', ',', ';', ':', '(', ')']);
-    let data = |word: &&str| word.ends_with(".sst") || word.ends_with(".blob");
-    words.clone().find(data).or_else(|| words.find(|word| word.contains("/MANIFEST-")))
+    if is_disk_full(error) { Error::Full(text) } else { Error::Io(text) }
 }

@@ -71,6 +71,8 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     let source_id = source_status.cluster.expect("a cluster").cluster_id;
     assert!(status["held"] == true && status["restored_from"]["cluster_id"] == source_id, "{status}");
     assert!(status["cluster_id"] != source_id && status["nodes"][1].is_null(), "{status}");
+    let jobs = status["jobs"].as_array().expect("a list");
+    assert!(jobs.iter().any(|job| job["name"] == "namespace_deletion" && job["state"] == "held"), "{status}");
     assert!(stdout(&wait_cli_success(&cluster, 1, &["health"]).await).contains("warning: held"));
     until("readiness and the metric", RECOVERY_TIMEOUT, || async {
         get(port, "/readyz").await?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_storage::runtime::Tasks;
 use parking_lot::RwLock;
 use tokio::sync::Semaphore;
@@ -15,7 +16,7 @@ use super::rounds::Rounds;
 /// Minimum time between two fetches that tokens cause. Anyone can send such a token.
 const REFRESH_PAUSE: Duration = Duration::from_secs(2);
 /// Time until a failed fetch is retried, unless a token asks for it earlier.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY: RetryPolicy = RetryPolicy::constant("signing_keys", Duration::from_secs(10));
 /// Maximum number of calls that wait for a fetch.
 const WAITERS_MAX: usize = 1_024;
 /// Maximum number of threads that a hung file system can block.
@@ -75,7 +76,9 @@ impl KeySource {
                 last_error.is_none()
             };
             let succeeded = self.fetches.run(fetch).await;
-            self.fetches.rest(REFRESH_PAUSE, if succeeded { interval } else { interval.min(RETRY_INTERVAL) }).await;
+            self.fetches
+                .rest(REFRESH_PAUSE, if succeeded { interval } else { interval.min(RETRY.pause_after(1)) })
+                .await;
         }
     }
 

@@ -111,13 +111,17 @@ async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
     Report { asked, status, overview }
 }
 
-async fn ask(admin: &Admin, node_id: u64, history: Option<&Mutex<History>>) -> Option<StatusReply> {
+async fn ask(
+    admin: &Admin,
+    node_id: u64,
+    history: Option<&Mutex<History>>,
+) -> std::result::Result<StatusReply, String> {
     let request = StatusRequest { samples_from: history.map(|history| history.lock().cursor(node_id)) };
     let mut reply = admin.control.ask_status(node_id, request, STATUS_TIMEOUT).await?;
     if let (Some(history), Some(samples)) = (history, reply.samples.take()) {
         history.lock().add(node_id, samples);
     }
-    Some(reply)
+    Ok(reply)
 }
 
 fn backup_summary(backup: &BackupStatusResponse) -> Option<BackupSummary> {

@@ -163,7 +163,8 @@ async fn describe(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueu
     let mut statuses = admin.dispatcher.describe_limits(request, Instant::now() + 2 * STATUS_TIMEOUT).await;
     let described = queues.into_iter().map(|queue| LimitedQueue {
         limit: limits.of_queue(&queue).map(|limit| (**limit).clone()),
-        status: statuses.remove(&queue.name),
+        silent_broker: statuses.get(&queue.name).and_then(|status| status.as_ref().err().copied()).unwrap_or(0),
+        status: statuses.remove(&queue.name).and_then(std::result::Result::ok),
         task_queue: queue.name,
         workflow_type: None,
     });
@@ -178,10 +179,12 @@ async fn describe_workflows(admin: &Admin, mut request: DescribeLimits) -> Vec<L
     request.workflow_types.retain(|name| limits.contains_key(name));
     let names = request.workflow_types.clone();
     let deadline = Instant::now() + 2 * STATUS_TIMEOUT;
-    let mut statuses = admin.dispatcher.describe_workflow_limits(request, deadline).await.into_iter();
+    let statuses = admin.dispatcher.describe_workflow_limits(request, deadline).await;
+    let (silent_broker, mut statuses) = (statuses.as_ref().err().copied().unwrap_or(0), statuses.into_iter().flatten());
     let described = names.into_iter().map(|name| LimitedQueue {
         limit: limits.get(&name).cloned(),
         status: statuses.next(),
+        silent_broker,
         task_queue: String::new(),
         workflow_type: Some(name),
     });

@@ -3,16 +3,16 @@
 use bristlecone_engine::metadata::peer_credentials::latest_rotation;
 use bristlecone_proto::admin::DescribeCaResponse;
 use bristlecone_proto::admin::describe_ca_response::Member;
-use futures::future::join_all;
 
 use super::{Admin, Result, STATUS_TIMEOUT};
 
 pub(crate) async fn describe_ca(admin: &Admin) -> Result<DescribeCaResponse> {
     let view = admin.meta.view();
-    let members = view.present_members().map(|member| async move {
-        let status = admin.control.status_of(member.node_id, STATUS_TIMEOUT).await;
+    let mut statuses = admin.control.statuses_of(view.present_nodes().collect(), STATUS_TIMEOUT).await.by_node;
+    let members = view.present_members().map(|member| {
+        let status = statuses.remove(&member.node_id);
         let (responds, tls) = (status.is_some(), status.and_then(|status| status.peer_tls));
         Member { node_id: member.node_id, name: member.name.clone(), responds, tls }
     });
-    Ok(DescribeCaResponse { members: join_all(members).await, rotation: latest_rotation(&view) })
+    Ok(DescribeCaResponse { members: members.collect(), rotation: latest_rotation(&view) })
 }

@@ -1,13 +1,15 @@
 //! `SplitShard` records the intent to split a shard in the middle, and waits until the map has both halves.
 
+use std::time::Duration;
+
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{SplitShardRequest, SplitShardResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Shard;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::{Admin, POLL_INTERVAL, Result, STATUS_TIMEOUT};
+use super::{Admin, RETRY, Result, STATUS_TIMEOUT};
 
 pub(crate) async fn split_shard(
     admin: &Admin,
@@ -26,6 +28,7 @@ pub(crate) async fn split_shard(
         return Err(reply::failed_precondition(format!("shard {group_id} is only at generation {latest}")));
     }
     // Unlike `Admin::retry`, this uses the whole deadline, and reports at once that the shard has lost its quorum.
+    let mut retries = RETRY.with_time_limit(Duration::MAX).begin().until(deadline);
     loop {
         let shard = current()?;
         if shard.generation > generation || shard.current_split.is_some() {
@@ -36,9 +39,7 @@ pub(crate) async fn split_shard(
         match admin.meta.call(meta_call::Kind::BeginSplit(Shard::clone(&shard)), deadline).await {
             Ok(_) => break,
             // Placement changes the record too, and a repeated call splits this generation only once.
-            Err(error) if error.code == reply::code::UNAVAILABLE && Instant::now() + POLL_INTERVAL < deadline => {
-                sleep(POLL_INTERVAL).await;
-            }
+            Err(error) if error.code == reply::code::UNAVAILABLE && retries.has_next() => retries.pause().await,
             Err(error) => return Err(error),
         }
     }

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{ForwardedCall, NamespaceEntry};
 use bristlecone_machine::reply::{self, code, plain};
 use bristlecone_migrate::job::{DELETION_MARKER_PREFIX, Writer};
@@ -48,7 +49,7 @@ const POLL_TIME_MIN: Duration = Duration::from_millis(500);
 /// The least time for committing a dirty marker, even after the caller's deadline.
 const CONFIRM_TIME_MIN: Duration = Duration::from_secs(10);
 /// The pause before a refused dirty marker is retried. The shard's metadata may be behind this node's, or ahead of it.
-const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
+const REFUSAL_RETRY: RetryPolicy = RetryPolicy::constant("proxy_dirty_marker", Duration::from_millis(50));
 
 /// The result of an exchange.
 pub enum Answer {
@@ -235,7 +236,7 @@ impl Passage {
                         if self.frontend.router().add_dirty_marker(&entity, marker, deadline).await? {
                             return Ok(true);
                         }
-                        sleep(REFUSAL_PAUSE).await;
+                        sleep(REFUSAL_RETRY.pause_after(1)).await;
                     }
                     _ if is_current => return Ok(true),
                     _ => {
@@ -307,6 +308,7 @@ fn rejection(status: &Status) -> Rejection {
             code: code.into(),
             message: status.message().to_owned(),
             detail: rpc::Status::decode(status.details()).ok().and_then(|status| status.details.into_iter().next()),
+            ..Rejection::default()
         },
     }
 }

@@ -65,8 +65,7 @@ fn check_query(query: &str) -> Result<()> {
     let Err(error @ (FilterError::Malformed { .. } | FilterError::TooLarge { .. })) = Query::parse(query) else {
         return Ok(());
     };
-    let error = error.to_string();
-    let error = error.strip_prefix("malformed SQL query: ").unwrap_or(&error);
+    let error = error.syntax_error().unwrap_or_else(|| error.to_string());
     Err(invalid_argument(format!("invalid visibility query: {error}")))
 }
 

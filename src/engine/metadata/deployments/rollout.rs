@@ -105,7 +105,7 @@ fn check_conflict_token(draft: &mut Draft<'_>) -> Result<(), Rejection> {
     if given.is_empty() || *given == current {
         Ok(())
     } else {
-        Err(reply::failed_precondition("conflict token mismatch"))
+        Err(reply::caused_by(reply::Cause::StaleConflictToken, "conflict token mismatch"))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply::is_transient;
 use bristlecone_proto::entity::Input;
 use bristlecone_proto::node::Undelivered;
@@ -13,7 +14,7 @@ use crate::matching::Undo;
 
 /// How long an undo is retried. If it has not succeeded by then, the task is recovered when its own timeout expires.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY: RetryPolicy = RetryPolicy::constant("task_undo", Duration::from_millis(250));
 
 impl TaskDispatcher {
     /// Sends each undo from [`crate::matching::Queues::undos`] to the leader of its shard. Runs until the node stops.
@@ -32,12 +33,9 @@ impl TaskDispatcher {
             return;
         };
         let deadline = Instant::now() + UNDO_TIMEOUT;
-        while self.router.send(entity, undo.clone(), deadline).await.as_ref().is_err_and(is_transient) {
-            if Instant::now() + RETRY_PAUSE >= deadline {
-                metrics::counter!("task_undos_failed").increment(1);
-                return;
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
+        let send = || self.router.send(entity, undo.clone(), deadline);
+        if RETRY.begin().until(deadline).run(send, is_transient).await.as_ref().is_err_and(is_transient) {
+            metrics::counter!("task_undos_failed").increment(1);
         }
     }
 }

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::prometheus;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::shard::{CallError, Destination};
 use bristlecone_machine::entity::calls::CallKind;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, input};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::breaker::Change;
 use super::call::{Attempted, Call, Skipped};
@@ -19,7 +20,7 @@ use super::{callback, nexus};
 
 /// How long an outcome is offered to an overloaded shard, before the attempt is given up and made again later.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
-const REPORT_PAUSE: Duration = Duration::from_millis(100);
+const REPORT_RETRY: RetryPolicy = RetryPolicy::constant("outbound_report", Duration::from_millis(100));
 
 /// Attempts a call. Returns whether its row is gone, because the outcome was applied or the call was obsolete.
 pub(super) async fn make(
@@ -76,13 +77,14 @@ async fn report(epoch: &Epoch, call: &Call<'_>, outcome: input::Kind) -> Result<
     let entity = EntityId { namespace: String::new(), ..call.entity.clone() };
     let input = Input { kind: Some(outcome), origin: None };
     let deadline = Instant::now() + REPORT_TIMEOUT;
+    let mut retries = REPORT_RETRY.begin().until(deadline);
     loop {
         match epoch.shard.call(entity.clone(), input.clone(), Some(deadline)).await.map(|reply| reply.kind) {
             Ok(Some(ReplyKind::Rejected(rejection))) => return Err(rejection.message),
             Ok(_) => return Ok(()),
             Err(CallError::Quarantined(reason)) => return Err(reason),
-            Err(error) if Instant::now() >= deadline => return Err(error.to_string()),
-            Err(_) => sleep(REPORT_PAUSE).await,
+            Err(error) if !retries.has_next() => return Err(error.to_string()),
+            Err(_) => retries.pause().await,
         }
     }
 }

@@ -22,8 +22,8 @@ use tokio::time::sleep;
 
 use super::http::HttpClient;
 
-/// Pause before a charge that did not fit is tried again.
-const MEMORY_RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How often a charge that is waiting for memory checks whether it fits.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// One attempt is charged at most the account's capacity divided by this, so that the largest request fits.
 const CHARGE_DIVISOR: usize = 4;
 
@@ -95,7 +95,7 @@ impl Call<'_> {
         }
         drop(request);
         while !self.try_reserve(bytes) {
-            sleep(MEMORY_RETRY_PAUSE).await;
+            sleep(MEMORY_CHECK_INTERVAL).await;
         }
         Ok(self.read_once(load).await?.0)
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::shard::{Destination, DueCalls, Floors, Shard};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Slot};
@@ -21,7 +22,7 @@ const TURN_CALLS: usize = 16;
 /// The most destinations that one read of a search finds, so that it does not hold a thread for long.
 const SEARCH_DESTINATIONS: usize = 256;
 /// Pause before rows are read again that could not be read or attempted.
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
+const RETRY: RetryPolicy = RetryPolicy::constant("outbound_schedule", Duration::from_secs(10));
 
 /// Everything that the scheduler and the attempts of one epoch share.
 #[derive(Debug)]
@@ -83,7 +84,7 @@ async fn search(epoch: &Epoch) {
     loop {
         for slot in epoch.calls.next_search().await {
             if search_slot(epoch, slot).await.is_err() {
-                epoch.calls.search_at(slot, epoch.time_after(RETRY_PAUSE));
+                epoch.calls.search_at(slot, epoch.time_after(RETRY.pause_after(1)));
             }
         }
     }
@@ -127,7 +128,7 @@ impl Scheduler {
             Err(Denied::Until(time)) => return epoch.calls.put_back(&destination, floors, epoch.time_at(time)),
             Err(Denied::Full) => {
                 // The pause lets a limit that was raised take effect.
-                epoch.calls.put_back(&destination, floors, epoch.time_after(RETRY_PAUSE));
+                epoch.calls.put_back(&destination, floors, epoch.time_after(RETRY.pause_after(1)));
                 self.waiting.insert(destination);
                 return;
             }
@@ -190,7 +191,7 @@ impl Epoch {
     /// Leaves rows to a later search, so that the calls behind them proceed.
     fn postpone(&self, floors: &Floors) {
         for (_, slot) in floors.oldest_first() {
-            self.calls.search_at(slot, self.time_after(RETRY_PAUSE));
+            self.calls.search_at(slot, self.time_after(RETRY.pause_after(1)));
         }
     }
 

@@ -153,7 +153,7 @@ pub(super) fn check(directory: &Path) -> Result<()> {
 /// corrupt blob file, which RocksDB does not name. May read all blob files.
 pub(super) fn attribute_error(directory: &Path, error: Error) -> Error {
     match error {
-        Error::Io(detail) if detail.contains("No such file") => match super::file_in(&detail) {
+        Error::Io(detail) => match super::messages::missing_file(&detail) {
             Some(file) => Error::Corrupt { file: file.to_owned(), detail },
             None => Error::Io(detail),
         },

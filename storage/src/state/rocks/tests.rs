@@ -656,8 +656,8 @@ fn a_read_only_store_buffers_nothing() {
 #[test]
 fn classifies_errors() {
     let named = "Corruption: block checksum mismatch: stored = 1, computed = 2, type = 4  in /data/state/000012.sst offset 0 size 9";
-    assert_eq!(file_in(named), Some("/data/state/000012.sst"));
-    assert_eq!(file_in("Corruption: nothing is named"), None);
+    assert_eq!(messages::file_in(named), Some("/data/state/000012.sst"));
+    assert_eq!(messages::file_in("Corruption: nothing is named"), None);
     let text = |error: &Error| error.to_string();
     let missing = RocksStore::open(Path::new("/proc/nowhere"), options()).expect_err("the directory cannot be created");
     assert!(matches!(missing, Error::Io(_)), "{}", text(&missing));

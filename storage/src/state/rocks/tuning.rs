@@ -158,8 +158,7 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Res
     tuned.set_stats_dump_period_sec(0);
     tuned.set_stats_persist_period_sec(0);
     tuned.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, |level, line| match level {
-        // RocksDB logs this while summarizing the files of an in-memory directory that does not exist yet.
-        LogLevel::Error if line.starts_with("Error when reading") => tracing::debug!("rocksdb: {line}"),
+        LogLevel::Error if super::messages::is_harmless(line) => tracing::debug!("rocksdb: {line}"),
         LogLevel::Error | LogLevel::Fatal => tracing::error!("rocksdb: {line}"),
         // RocksDB also logs warnings about normal events, such as prefetch sizes.
         LogLevel::Warn | LogLevel::Debug | LogLevel::Info | LogLevel::Header => tracing::debug!("rocksdb: {line}"),

@@ -40,14 +40,16 @@ let clockOffsetMs = 0;
 export class ApiError extends Error {
   /**
    * @param {string} message
-   * @param {{code?: number, status?: number, details?: Message[]}} [options]
+   * @param {{code?: number, status?: number, details?: Message[], kind?: string|null}} [options] `kind` is the
+   *   node's name for an error that has no detail, such as `CAUSE_QUARANTINED`
    */
-  constructor(message, { code = Code.UNKNOWN, status = 0, details = [] } = {}) {
+  constructor(message, { code = Code.UNKNOWN, status = 0, details = [], kind = null } = {}) {
     super(message);
     this.name = 'ApiError';
     this.code = code;
     this.status = status;
     this.details = details;
+    this.kind = kind;
   }
 
   /** True if the same call may succeed later. A write that failed in this way may have taken effect. */
@@ -189,7 +191,7 @@ async function send(method, path, body, { signal, timeoutMs = DEFAULT_TIMEOUT_MS
   return parseResponse(response, text);
 }
 
-function parseResponse({ ok, status }, text) {
+function parseResponse({ ok, status, headers }, text) {
   /** @type {Message|null} */
   let body = null;
   try {
@@ -201,5 +203,6 @@ function parseResponse({ ok, status }, text) {
   const details = Array.isArray(body?.details) ? body.details : [];
   const reason = details.find((detail) => detail['@type']?.endsWith('.PermissionDeniedFailure'))?.reason;
   const code = body?.code ?? (status >= 502 ? Code.UNAVAILABLE : Code.UNKNOWN);
-  throw new ApiError(reason || body?.message || `Unexpected response (HTTP ${status}).`, { code, status, details });
+  const message = reason || body?.message || `Unexpected response (HTTP ${status}).`;
+  throw new ApiError(message, { code, status, details, kind: headers.get('x-bristlecone-cause') });
 }

@@ -118,7 +118,7 @@ export function changesOf(fields, values) {
 
 /** Throws `error` again, in plain words if it says that the form's conflict token is stale. */
 export function explainConflict(error) {
-  if (!/conflict token/i.test(error.message)) throw error;
+  if (error.kind !== 'CAUSE_STALE_CONFLICT_TOKEN') throw error;
   throw new Error('This has changed since you opened this form. Close the form, check the change, and try again.');
 }
 

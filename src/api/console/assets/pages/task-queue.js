@@ -141,13 +141,14 @@ function limitsCard({ queue, error }) {
       h('code', null, 'bristlecone task-queue limit set'), '.'));
   }
   const { limit = {}, status } = queue;
+  const unknown = `Unknown: the queue’s broker did not respond (node ${queue.silentBroker})`;
   const throttle = (at) => (THROTTLES.has(at.throttle) ? badge(THROTTLES.get(at.throttle), 'warning') : null);
   const keyName = ({ fairnessKey }) => (fairnessKey ? idText(fairnessKey) : h('span', { class: 'muted' }, 'No key'));
   return card({ title, flush: true },
     h('div', { class: 'card-body' }, keyValues([
       ['Whole queue', limit.queueMax ?? 'No limit'],
       ['Each fairness key', limit.keyDefaultMax ?? 'No limit'],
-      ['Running', status ? formatCount(status.running) : 'Unknown: the queue’s broker did not respond'],
+      ['Running', status ? formatCount(status.running) : unknown],
       status && ['Waiting', formatCount(status.waiting)],
       status && ['Throttled by', throttle(status)],
       status && ['Keys at their limit', formatCount(status.keysAtLimit)],

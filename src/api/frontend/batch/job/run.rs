@@ -8,6 +8,7 @@ use crate::frontend::batch::{request, workflow};
 use crate::frontend::{Call, Frontend, workflow_service as api};
 use bristlecone_base::memory::{Tenant, weigh};
 use bristlecone_base::rate_limit::RateLimiter;
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply::{code, is_transient};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -24,6 +25,11 @@ use super::targets::Targets;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of retries for one execution.
 const RETRIES_MAX: u32 = 50;
+/// The pauses of an operation during an election or overload.
+const OPERATION_RETRY: RetryPolicy =
+    RetryPolicy::exponential("batch_operation", Duration::from_millis(20), Duration::from_millis(500));
+const HEARTBEAT_RETRY: RetryPolicy =
+    RetryPolicy::constant("batch_heartbeat", Duration::from_millis(100)).with_time_limit(Duration::from_secs(8));
 
 /// The outcome of an activity attempt.
 #[derive(Debug)]
@@ -164,9 +170,8 @@ impl Run<'_> {
             let (workflow_id, reason) = (&target.workflow_id, &rejection.message);
             tracing::debug!(workflow_id, attempt, reason, "batch operation failed; will retry");
             attempt += 1;
-            // Back off during an election or overload.
             if is_transient(&rejection) {
-                sleep(HEARTBEAT_INTERVAL.min(Duration::from_millis(20) * attempt)).await;
+                sleep(OPERATION_RETRY.pause_after(attempt)).await;
             }
         };
         tracing::info!(workflow_id = target.workflow_id, reason, "batch operation failed");
@@ -190,8 +195,7 @@ impl Run<'_> {
 
     /// Saves progress in a heartbeat. Fails if the job was canceled or the heartbeat cannot be recorded.
     async fn heartbeat(&self, progress: &Progress) -> Result<(), AttemptOutcome> {
-        const HEARTBEAT_RETRY_TIME: Duration = Duration::from_secs(8);
-        let begun = Instant::now();
+        let mut retries = HEARTBEAT_RETRY.begin();
         loop {
             let heartbeat = RecordActivityTaskHeartbeatRequest {
                 namespace: self.namespace.to_owned(),
@@ -204,10 +208,8 @@ impl Run<'_> {
             {
                 Ok(response) if response.cancel_requested => return Err(AttemptOutcome::Canceled),
                 Ok(_) => return Ok(()),
-                Err(rejection) if !is_transient(&rejection) || begun.elapsed() > HEARTBEAT_RETRY_TIME => {
-                    return Err(AttemptOutcome::Lost);
-                }
-                Err(_) => sleep(Duration::from_millis(100)).await,
+                Err(rejection) if is_transient(&rejection) && retries.has_next() => retries.pause().await,
+                Err(_) => return Err(AttemptOutcome::Lost),
             }
         }
     }

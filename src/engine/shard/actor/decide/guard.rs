@@ -2,23 +2,19 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use bristlecone_base::config::QuotaSettings;
 use bristlecone_machine as machine;
 use bristlecone_machine::input::{Class, Properties};
 use bristlecone_machine::{Entity, Run, Step, StepContext, reply};
-use bristlecone_proto::entity::Input;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_storage::planted::IS_TEST_BUILD;
 use bristlecone_storage::runtime::panic_message;
 
 use super::growth;
-use crate::loader::WrittenHistory;
-use crate::metadata::NamespaceEntry;
-use crate::shard::actor::Actor;
+use super::step::{Appended, Discarded, StepRequest, Stepper};
+use crate::shard::CallError;
 use crate::shard::erase::Target;
-use crate::shard::limits::{BatchLimits, Unwritable};
+use crate::shard::limits::Unwritable;
 use crate::shard::memory::check_growth;
-use crate::shard::{CallError, EntityKey};
 
 /// Failed steps, with no successful write in between, after which an entity is quarantined.
 const FAILURES_MAX: u32 = 2;
@@ -29,18 +25,14 @@ const CHECKED_ROWS_PER_STEP: usize = 2;
 /// In the quick build, every step of an entity with at most this many rows is checked.
 const ALWAYS_CHECKED_ROWS: usize = 256;
 
-impl Actor {
-    /// Runs the state machine on a cached entity.
+impl Stepper<'_> {
+    /// Runs the state machine on the entity.
     ///
     /// # Errors
-    /// If the step panics or breaks an invariant, returns `Busy` the first time and `Quarantined` after that.
-    pub(super) fn guarded_step(
-        &mut self,
-        key: &EntityKey,
-        input: &Input,
-        context: &StepContext<'_>,
-    ) -> Result<Step, CallError> {
-        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+    /// If the step panics or breaks an invariant, the call fails with `Busy` the first time. After that, the entity
+    /// must be quarantined.
+    pub(super) fn guarded_step(&mut self, context: &StepContext<'_>) -> Result<Step, Discarded> {
+        let (StepRequest { key, input, .. }, cached) = (self.request, &mut *self.cached);
         // An operator must be able to release or delete an entity whose invariants are broken.
         let is_exempt = Properties::of(input).class == Class::EndsQuarantine;
         let is_checked = !is_exempt && (cached.failures > 0 || is_sampled(&cached.entity, context.seed));
@@ -60,33 +52,29 @@ impl Actor {
         metrics::counter!("shard_steps_failed").increment(1);
         cached.failures += 1;
         if cached.failures < FAILURES_MAX && Target::of_input(input).is_none() {
-            return Err(CallError::Busy);
+            return Err(Discarded::Failed(CallError::Busy));
         }
-        Err(self.quarantine(key, &reason))
+        Err(Discarded::Quarantine(reason))
     }
 
     /// Appends the step's rows to the batch. If they exceed a storage limit, replaces the step with a rejection.
     ///
     /// # Errors
-    /// - `Quarantined`: the rows do not fit, and the input cannot be rejected.
+    /// - A quarantine: the rows do not fit, and the input cannot be rejected.
     /// - `StateTooLarge`: the step was dropped because of the memory budget.
     /// - `NoRoom`: the step was dropped because of a quota or a full disk.
-    pub(super) fn append_step(
-        &mut self,
-        key: &EntityKey,
-        input: &Input,
-        step: Step,
-        namespace: &NamespaceEntry,
-        (limits, quotas): (BatchLimits, QuotaSettings),
-    ) -> Result<(Step, Vec<WrittenHistory>), CallError> {
+    pub(super) fn append(&mut self, step: Step) -> Result<Appended, Discarded> {
+        let (StepRequest { key, input, namespace, settings, .. }, cached) = (self.request, &mut *self.cached);
+        let batch_bytes_before = self.pending.bytes();
         if step.rows.is_empty() {
-            return Ok((step, Vec::new()));
+            return Ok(Appended { step, history: Vec::new(), batch_bytes_before });
         }
-        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        let has_large_payloads = settings.core.extra_payload_bytes() > 0;
+        let (limits, quotas) = (self.proposer.limits().with_large_payloads(has_large_payloads), settings.quotas);
         let batch = self.pending.rows();
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
         let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
-            Ok(written) => {
+            Ok(history) => {
                 // Drop the step only if its sender will retry, as clients and outboxes do. Inputs that the shard
                 // generates itself are never dropped, and they carry no payloads.
                 let is_retried = input.origin.is_some() || Properties::of(input).can_be_rejected();
@@ -95,7 +83,7 @@ impl Actor {
                 {
                     batch.roll_back(savepoint);
                     metrics::counter!("shard_steps_over_limit").increment(1);
-                    return Err(error);
+                    return Err(Discarded::Failed(error));
                 }
                 let change = growth::change(&step);
                 if let Some(work) = growth::work(input, &step, change, batch.bytes_len() - start)
@@ -103,18 +91,18 @@ impl Actor {
                 {
                     batch.roll_back(savepoint);
                     namespace.metrics.counter("quota_rejections", &[("quota", error.label())], &[]).increment(1);
-                    return Err(CallError::NoRoom(error));
+                    return Err(Discarded::Failed(CallError::NoRoom(error)));
                 }
                 if !change.is_zero() {
                     self.quotas.add(key.namespace_id(), quotas, change);
                 }
-                return Ok((step, written));
+                return Ok(Appended { step, history, batch_bytes_before });
             }
             Err(error) => error,
         };
         metrics::counter!("shard_steps_over_limit").increment(1);
         if cached.entity.record.is_some() && !Properties::of(input).can_be_rejected() {
-            return Err(self.quarantine(key, &format!("a step exceeds a storage limit: {error}")));
+            return Err(Discarded::Quarantine(format!("a step exceeds a storage limit: {error}")));
         }
         tracing::warn!(namespace_id = key.namespace_id(), %error, "input rejected: its step exceeds a storage limit");
         let rejection = reply::invalid_argument(match (&input.kind, &error) {
@@ -128,7 +116,7 @@ impl Actor {
             // Not even the receipt for the rejection fits. Write nothing; any redelivery is rejected in the same way.
             (step.next, step.rows) = (None, Vec::new());
         }
-        Ok((step, Vec::new()))
+        Ok(Appended { step, history: Vec::new(), batch_bytes_before })
     }
 }
 

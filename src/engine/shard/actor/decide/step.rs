@@ -13,7 +13,7 @@ use bristlecone_machine as machine;
 use bristlecone_machine::input::{Class, Properties};
 use bristlecone_machine::time::RealTime;
 use bristlecone_machine::{Entity, Row, SoftStartedTask, Step, StepContext, reply};
-use bristlecone_proto::entity::{EntityId, Input, Reply, input};
+use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, input};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::Clock;
@@ -21,11 +21,16 @@ use bristlecone_storage::runtime::Clock;
 use super::{Actor, accepts, soft};
 use crate::loader::WrittenHistory;
 use crate::metadata::{MetaView, NamespaceEntry};
+use crate::shard::cache::CachedEntity;
 use crate::shard::due_calls::{Destination, NewCall};
 use crate::shard::due_runs::DueChange;
 use crate::shard::freshness::Lookup;
 use crate::shard::metrics::{BatchMetrics, Transition};
-use crate::shard::{CallError, EntityKey, memory, updates};
+use crate::shard::pending::PendingBatch;
+use crate::shard::proposer::Proposer;
+use crate::shard::quotas::ShardQuotas;
+use crate::shard::ready::ReadyQueue;
+use crate::shard::{CallError, EntityKey, ShardContext, memory, updates};
 
 /// The effects of a step that matter to waiting callers.
 #[derive(Debug, Default)]
@@ -44,25 +49,47 @@ pub(super) enum StepMode {
     SoftStartOnly,
 }
 
-/// What all phases of a step read.
+/// The inputs that all phases share.
 #[derive(Clone, Copy)]
-struct StepRequest<'a> {
+pub(super) struct StepRequest<'a> {
     mode: StepMode,
-    key: &'a EntityKey,
+    pub key: &'a EntityKey,
     id: &'a EntityId,
-    input: &'a Input,
+    pub input: &'a Input,
     now: RealTime,
-    namespace: &'a NamespaceEntry,
-    settings: &'a Settings,
+    pub namespace: &'a NamespaceEntry,
+    pub settings: &'a Settings,
     lookup: &'a Lookup<'a>,
 }
 
+/// The entity of a step, with the parts of the actor that the phases which can discard the step need.
+pub(super) struct Stepper<'a> {
+    pub request: StepRequest<'a>,
+    pub cached: &'a mut CachedEntity,
+    pub ctx: &'a ShardContext,
+    pub proposer: &'a mut Proposer,
+    pub pending: &'a mut PendingBatch,
+    pub quotas: &'a mut ShardQuotas,
+    ready: &'a mut ReadyQueue,
+    passed_barrier: bool,
+}
+
+/// Why a step was discarded.
+pub(super) enum Discarded {
+    /// The call fails.
+    Failed(CallError),
+    /// The input is rejected.
+    Rejected(Rejection),
+    /// The entity must be quarantined for this reason.
+    Quarantine(String),
+}
+
 /// A step whose rows are in the pending batch.
-struct Appended {
-    step: Step,
-    history: Vec<WrittenHistory>,
+pub(super) struct Appended {
+    pub step: Step,
+    pub history: Vec<WrittenHistory>,
     /// The size of the batch without the step.
-    batch_bytes_before: usize,
+    pub batch_bytes_before: usize,
 }
 
 impl Actor {
@@ -97,69 +124,16 @@ impl Actor {
         let (settings, lookup) = (self.ctx.dynamic.for_namespace(&namespace.record.name), Lookup::new(&meta));
         let request = StepRequest { mode, key, id, input, now, namespace, settings: &settings, lookup: &lookup };
 
-        let context = self.prepare_step(request, &meta, caller_timeout_ms)?;
-        let step = self.decide_step(request, &context)?;
-        if let Some(cached) = self.entities.loaded(key)
-            && let Err(exhausted) = memory::check_pinning(&self.ctx.memory, &cached.entity, input, &step)
-        {
-            return rejected(exhausted.into());
+        let Self { entities, ctx, proposer, pending, quotas, ready, passed_barrier, .. } = self;
+        let Some(cached) = entities.loaded(key) else { return Err(CallError::Busy) };
+        let stepper =
+            Stepper { request, cached, ctx, proposer, pending, quotas, ready, passed_barrier: *passed_barrier };
+        match stepper.run(&meta, caller_timeout_ms) {
+            Ok(appended) => Ok(self.install_step(request, appended)),
+            Err(Discarded::Failed(error)) => Err(error),
+            Err(Discarded::Rejected(rejection)) => rejected(rejection),
+            Err(Discarded::Quarantine(reason)) => Err(self.quarantine(key, &reason)),
         }
-        let appended = self.append_to_batch(request, step)?;
-        Ok(self.install_step(request, appended))
-    }
-
-    fn prepare_step<'a>(
-        &mut self,
-        request: StepRequest<'a>,
-        meta: &MetaView,
-        caller_timeout_ms: u64,
-    ) -> Result<StepContext<'a>, CallError> {
-        let StepRequest { key, input, now, namespace, settings, lookup, .. } = request;
-        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
-        let context = StepContext {
-            now,
-            seed: self.ctx.entropy.next(),
-            limits: &settings.core,
-            namespace: &namespace.for_machine,
-            namespaces: lookup,
-            caller_timeout_ms,
-            schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &cached.entity, input),
-            feature_level: self.proposer.raise_feature_level(meta.cluster.feature_level),
-            request_id_version: meta.cluster.restore.as_ref().map_or(0, |restore| restore.request_id_version),
-        };
-        // Rows store only the namespace id, and deleting a namespace changes its name.
-        if cached.entity.id.namespace != namespace.record.name {
-            cached.entity.id.namespace.clone_from(&namespace.record.name);
-        }
-        match cached.quarantine_reason() {
-            Some(reason) if Properties::of(input).class != Class::EndsQuarantine => {
-                Err(CallError::Quarantined(reason.to_string()))
-            }
-            Some(_) | None => Ok(context),
-        }
-    }
-
-    fn decide_step(&mut self, request: StepRequest<'_>, context: &StepContext<'_>) -> Result<Step, CallError> {
-        let StepRequest { mode, key, id, input, lookup, .. } = request;
-        let mut step = self.guarded_step(key, input, context)?;
-        if mode == StepMode::SoftStartOnly && !soft::is_soft_start(&step) {
-            return Err(CallError::Busy);
-        }
-        self.ctx.open_circuits.mark_blocked(&id.namespace_id, &mut step.reply);
-        self.ready.charge(step.work);
-        if lookup.missed() && !self.passed_barrier {
-            return Err(CallError::StaleMetadata);
-        }
-        Ok(step)
-    }
-
-    fn append_to_batch(&mut self, request: StepRequest<'_>, step: Step) -> Result<Appended, CallError> {
-        let StepRequest { key, input, namespace, settings, .. } = request;
-        let batch_bytes_before = self.pending.bytes();
-        let has_large_payloads = settings.core.extra_payload_bytes() > 0;
-        let limits = self.proposer.limits().with_large_payloads(has_large_payloads);
-        let (step, history) = self.append_step(key, input, step, namespace, (limits, settings.quotas))?;
-        Ok(Appended { step, history, batch_bytes_before })
     }
 
     fn install_step(&mut self, request: StepRequest<'_>, appended: Appended) -> (Reply, StepOutcome) {
@@ -306,6 +280,56 @@ impl Actor {
             self.entities.push_recent(key, history);
         }
         outcome
+    }
+}
+
+impl<'a> Stepper<'a> {
+    fn run(mut self, meta: &MetaView, caller_timeout_ms: u64) -> Result<Appended, Discarded> {
+        let context = self.prepare(meta, caller_timeout_ms)?;
+        let step = self.decide(&context)?;
+        self.append(step)
+    }
+
+    fn prepare(&mut self, meta: &MetaView, caller_timeout_ms: u64) -> Result<StepContext<'a>, Discarded> {
+        let StepRequest { input, now, namespace, settings, lookup, .. } = self.request;
+        let context = StepContext {
+            now,
+            seed: self.ctx.entropy.next(),
+            limits: &settings.core,
+            namespace: &namespace.for_machine,
+            namespaces: lookup,
+            caller_timeout_ms,
+            schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &self.cached.entity, input),
+            feature_level: self.proposer.raise_feature_level(meta.cluster.feature_level),
+            request_id_version: meta.cluster.restore.as_ref().map_or(0, |restore| restore.request_id_version),
+        };
+        // Rows store only the namespace id, and deleting a namespace changes its name.
+        if self.cached.entity.id.namespace != namespace.record.name {
+            self.cached.entity.id.namespace.clone_from(&namespace.record.name);
+        }
+        match self.cached.quarantine_reason() {
+            Some(reason) if Properties::of(input).class != Class::EndsQuarantine => {
+                Err(Discarded::Failed(CallError::Quarantined(reason.to_string())))
+            }
+            Some(_) | None => Ok(context),
+        }
+    }
+
+    fn decide(&mut self, context: &StepContext<'_>) -> Result<Step, Discarded> {
+        let StepRequest { mode, id, input, lookup, .. } = self.request;
+        let mut step = self.guarded_step(context)?;
+        if mode == StepMode::SoftStartOnly && !soft::is_soft_start(&step) {
+            return Err(Discarded::Failed(CallError::Busy));
+        }
+        self.ctx.open_circuits.mark_blocked(&id.namespace_id, &mut step.reply);
+        self.ready.charge(step.work);
+        if lookup.missed() && !self.passed_barrier {
+            return Err(Discarded::Failed(CallError::StaleMetadata));
+        }
+        match memory::check_pinning(&self.ctx.memory, &self.cached.entity, input, &step) {
+            Ok(()) => Ok(step),
+            Err(exhausted) => Err(Discarded::Rejected(exhausted.into())),
+        }
     }
 }
 

@@ -243,7 +243,7 @@ export function isFinal(error) {
 
 /** Returns why the workflow is quarantined, if `error` says that it is. */
 export function quarantineOf(error) {
-  return /^the workflow is quarantined: (.*)/s.exec(error?.message)?.[1];
+  return error?.kind === 'CAUSE_QUARANTINED' ? error.message.slice(error.message.indexOf(':') + 1).trim() : undefined;
 }
 
 /** Responds as the node would. The events are copied, because `decodeLabels` changes them. */

@@ -73,7 +73,8 @@ function heading(run, isShown) {
 function absence(run) {
   const { error } = run;
   if (!error) return loadingState();
-  if (error.code !== Code.NOT_FOUND || /^namespace/i.test(error.message)) return errorState(error, { retry: reload });
+  const lacksNamespace = error.details?.some((detail) => detail['@type'].endsWith('.NamespaceNotFoundFailure'));
+  if (error.code !== Code.NOT_FOUND || lacksNamespace) return errorState(error, { retry: reload });
   return emptyState(run.runId ? 'Run not found' : 'Workflow not found',
     'Check the ID and the namespace. A run is removed when it is deleted, or when its retention ends without archival.',
     h('a', { href: allRunsHref(run) }, 'Search for runs with this workflow ID'));

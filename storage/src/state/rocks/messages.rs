@@ -1,0 +1,67 @@
+//! Interprets RocksDB's errors. Its C API has no error numbers, so this module, and no other, matches their text.
+
+use rocksdb::ErrorKind;
+
+use crate::state::Error;
+
+/// How the C libraries describe `ENOSPC` and `EDQUOT`.
+const SPACE_ERRORS: [&str; 4] =
+    ["No space left on device", "Disk quota exceeded", "Disc quota exceeded", "Quota exceeded"];
+/// Operating system errors that do not indicate corruption.
+const ACCESS_ERRORS: [&str; 5] = [
+    "Input/output error",
+    "Permission denied",
+    "Operation not permitted",
+    "Read-only file system",
+    "Too many open files",
+];
+
+/// Converts an error of RocksDB.
+pub(super) fn classify(error: rocksdb::Error) -> Error {
+    classify_text(&error.kind(), error.into_string())
+}
+
+/// Returns the data file that an error of RocksDB reports as missing.
+pub(super) fn missing_file(text: &str) -> Option<&str> {
+    file_in(text).filter(|_| text.contains("No such file"))
+}
+
+/// Returns whether RocksDB logs this error only because it summarizes an in-memory directory that does not exist yet.
+pub(super) fn is_harmless(line: &str) -> bool {
+    line.starts_with("Error when reading")
+}
+
+/// Extracts the file name from a RocksDB error message.
+pub(super) fn file_in(text: &str) -> Option<&str> {
+    let mut words = text.split([' ', ',', ';', ':', '(', ')']);
+    let data = |word: &&str| word.ends_with(".sst") || word.ends_with(".blob");
+    words.clone().find(data).or_else(|| words.find(|word| word.contains("/MANIFEST-")))
+}
+
+fn classify_text(kind: &ErrorKind, text: String) -> Error {
+    match kind {
+        _ if SPACE_ERRORS.iter().any(|cause| text.contains(cause)) => Error::Full(text),
+        // RocksDB reports a table that it cannot open as a corrupt manifest.
+        _ if ACCESS_ERRORS.iter().any(|cause| text.contains(cause)) => {
+            Error::Io(text.split(" The file ").next().unwrap_or(&text).replace("Corruption: ", ""))
+        }
+        ErrorKind::Corruption => Error::Corrupt { file: file_in(&text).unwrap_or("state").to_owned(), detail: text },
+        _ => Error::Io(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_systems_errors_for_a_full_disk_and_an_exhausted_quota_are_recognized() {
+        let is_space = |error: &std::io::Error| crate::fatal::is_disk_full(error);
+        let errors: Vec<_> = (1..200).map(std::io::Error::from_raw_os_error).filter(is_space).collect();
+        assert_eq!(errors.len(), 2);
+        for error in errors {
+            let text = format!("IO error: While appending to file: /data/state/000012.sst: {error}");
+            assert!(matches!(classify_text(&ErrorKind::IOError, text), Error::Full(_)), "{error}");
+        }
+    }
+}
