@@ -14,7 +14,7 @@
 mod connections;
 mod exchange;
 mod layout;
-mod tokens;
+pub(super) mod tokens;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,8 +23,7 @@ use std::time::Duration;
 use bristlecone_base::memory::CallMemory;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::NamespaceEntry;
-use bristlecone_machine::reply::is_unavailable;
-use bristlecone_machine::reply::{code, failed_precondition, plain};
+use bristlecone_machine::reply::{code, failed_precondition, is_unavailable, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;

@@ -16,8 +16,7 @@ use std::time::Duration;
 
 use bristlecone_base::memory::{self, Priority};
 use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply::code;
-use bristlecone_machine::reply::is_unavailable;
+use bristlecone_machine::reply::{code, is_unavailable};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::planted;

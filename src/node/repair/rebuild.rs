@@ -34,6 +34,7 @@ use super::{ONLY_COPY_ADVICE, Repairable, Restart, publish_history, recent_repai
 
 /// A node that has been repaired this often recently has a lasting fault, and stops instead.
 const RECENT_REPAIRS_MAX: usize = 3;
+const ANNOUNCE_FETCH_AFTER: Duration = Duration::from_millis(500);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The pauses between rounds of fetches grow, because a failed fetch may have cost its source a whole export.
 const RETRY: RetryPolicy = RetryPolicy::exponential("repair_fetch", Duration::from_millis(250), Duration::from_secs(8));
@@ -161,7 +162,7 @@ impl Repairer<'_> {
         for node in &self.other_members() - &self.diverged_nodes(group) {
             // A fetch from a node that cannot supply the group fails at once, so announce only one that takes time.
             let mut fetch = Box::pin(rebuild.fetch(group, node));
-            let fetched = match tokio::time::timeout(RETRY_PAUSE, &mut fetch).await {
+            let fetched = match tokio::time::timeout(ANNOUNCE_FETCH_AFTER, &mut fetch).await {
                 Ok(fetched) => fetched,
                 Err(_) => {
                     self.report(&format!("fetching {name} from node {node}"));

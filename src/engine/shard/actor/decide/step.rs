@@ -7,6 +7,8 @@
 //! | Decide | Runs the state machine, and checks its result against the mode, the metadata and the memory budget | Yes |
 //! | Append | Adds the rows to the pending batch, within the limits and quotas | Yes |
 //! | Install | Makes the cached entity and the shard's other components match those rows | No |
+//!
+//! The first three borrow the entity once, in a [`Stepper`]. The installation needs the whole actor.
 
 use bristlecone_base::config::Settings;
 use bristlecone_machine as machine;
