@@ -13,6 +13,7 @@ pub mod prometheus;
 pub mod proto_json;
 pub mod rate_limit;
 pub mod retry;
+pub mod single_flight;
 pub mod stdio;
 pub mod tls;
 pub mod token;

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_base::memory::{self, Priority};
+use bristlecone_base::single_flight::SingleFlight;
 use bristlecone_engine::metadata::NamespaceEntry;
 use bristlecone_machine::reply;
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 use super::authorization::Confinement;
 use super::deployments::ChangeGates;
-use super::freshness::PacedBarriers;
+use super::freshness::BARRIER_PAUSE;
 use super::gateway::Connections;
 use super::rates::{Quota, Rates, Tokens};
 use super::rpcs::ResponseCost;
@@ -68,7 +69,7 @@ struct Inner {
     rates: Rates,
     waits: WaitLimiter,
     starts: Starts,
-    barriers: PacedBarriers,
+    barrier_turns: SingleFlight<()>,
     change_gates: ChangeGates,
     started_runs: StartedRuns,
     field_log: FieldLog,
@@ -79,7 +80,7 @@ impl Frontend {
     /// Creates a frontend with its own rate limits and counters.
     pub fn new(backends: Backends) -> Self {
         let draining = watch::Sender::new(false);
-        let (rates, waits, starts, barriers, change_gates, started_runs, field_log, connections) = Default::default();
+        let (rates, waits, starts, change_gates, started_runs, field_log, connections) = Default::default();
         Self {
             inner: Arc::new(Inner {
                 backends,
@@ -87,7 +88,7 @@ impl Frontend {
                 rates,
                 waits,
                 starts,
-                barriers,
+                barrier_turns: SingleFlight::paced(BARRIER_PAUSE),
                 change_gates,
                 started_runs,
                 field_log,
@@ -251,8 +252,8 @@ impl Frontend {
         &self.inner.connections
     }
 
-    pub(super) fn paced_barriers(&self) -> &PacedBarriers {
-        &self.inner.barriers
+    pub(super) fn barrier_turns(&self) -> &SingleFlight<()> {
+        &self.inner.barrier_turns
     }
 
     /// Returns the number of nodes that share the cluster-wide limits.

@@ -7,7 +7,7 @@
 //! that turns out to be outdated, becomes `UNAVAILABLE`, which clients retry.
 //!
 //! A barrier is a round trip to a quorum, so a call must be admitted before it starts one. Some calls are not covered
-//! by any rate limit, such as those for unknown namespaces. These calls share barriers through [`PacedBarriers`], and
+//! by any rate limit, such as those for unknown namespaces. These calls share a barrier every [`BARRIER_PAUSE`], and
 //! their memory is charged as if they all belonged to one tenant.
 
 use std::time::Duration;
@@ -19,15 +19,13 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::{NamespaceInvalidStateFailure, NamespaceNotFoundFailure};
 use bristlecone_storage::planted;
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::rpcs::MetadataAccess;
 use super::{Frontend, Result};
 
-/// Time between two rounds of [`PacedBarriers`].
-const BARRIER_PAUSE: Duration = Duration::from_millis(20);
-/// The memory tenant of all calls that wait for a round of [`PacedBarriers`]. No namespace has this id.
+/// The least time between two barriers for calls that no rate limit covers.
+pub(super) const BARRIER_PAUSE: Duration = Duration::from_millis(20);
+/// The memory tenant of all calls that wait for such a barrier. No namespace has this id.
 const UNADMITTED: &str = "unadmitted";
 
 /// A call's knowledge of how current this node's metadata is.
@@ -38,12 +36,6 @@ pub(super) enum Freshness {
     Unconfirmed(Rejection),
     /// No barrier was attempted.
     Unchecked,
-}
-
-/// Batches calls into rounds that share a barrier, so that more calls do not put more load on the meta group.
-#[derive(Debug, Default)]
-pub(super) struct PacedBarriers {
-    latest_round: Mutex<Option<Instant>>,
 }
 
 impl Freshness {
@@ -62,7 +54,7 @@ impl Freshness {
         match namespace.map(|name| frontend.find_namespace(name)) {
             None => {}
             Some(Ok(namespace)) if !namespace.is_deleted() => frontend.admit_to(&namespace)?,
-            Some(_) => frontend.paced_barriers().next_round().await?,
+            Some(_) => frontend.wait_for_barrier_turn().await?,
         }
         match frontend.metadata().catch_up().await {
             Ok(()) => Ok(Self::Current),
@@ -89,27 +81,18 @@ impl Frontend {
     /// # Errors
     /// `UNAVAILABLE` if the barrier fails. `RESOURCE_EXHAUSTED` if too many such calls are waiting.
     pub(super) async fn catch_up_unadmitted(&self) -> Result<()> {
-        self.paced_barriers().next_round().await?;
+        self.wait_for_barrier_turn().await?;
         self.metadata().catch_up().await
     }
-}
 
-impl PacedBarriers {
-    /// Waits until the caller may start a barrier. Returns immediately unless there was a recent round.
+    /// Waits until the caller may start a barrier. Calls that wait together then share it.
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if the waiting calls have used up their memory share.
-    async fn next_round(&self) -> Result<()> {
+    async fn wait_for_barrier_turn(&self) -> Result<()> {
         memory::assign(UNADMITTED, Some(Priority::Waiter))?;
-        let now = Instant::now();
-        let round = {
-            let mut latest = self.latest_round.lock();
-            let next = latest.map_or(now, |latest| if latest > now { latest } else { now.max(latest + BARRIER_PAUSE) });
-            *latest.insert(next)
-        };
-        if round > now {
-            tokio::time::sleep_until(round).await;
-        }
+        // Boxed, so that it does not enlarge every call.
+        Box::pin(self.barrier_turns().next(async {})).await;
         Ok(())
     }
 }
@@ -140,21 +123,4 @@ async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejecti
 pub(super) fn detail<M: Name + Default>(rejection: &Rejection) -> Option<M> {
     let detail = rejection.detail.as_ref().filter(|detail| detail.type_url.ends_with(M::NAME))?;
     M::decode(detail.value.as_slice()).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn calls_that_arrive_between_two_rounds_share_the_next() {
-        let (barriers, begun) = (PacedBarriers::default(), Instant::now());
-        let call = async |arrival_ms| {
-            tokio::time::sleep(Duration::from_millis(arrival_ms)).await;
-            barriers.next_round().await.expect("no memory is charged");
-            begun.elapsed().as_millis()
-        };
-        let rounds = futures::future::join_all([0, 1, 2, 19, 21, 30, 100].map(call)).await;
-        assert_eq!(rounds, [0, 20, 20, 20, 40, 40, 100]);
-    }
 }

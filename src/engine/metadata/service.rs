@@ -9,6 +9,7 @@ use anyhow::Context;
 use bristlecone_base::members::ask_members;
 use bristlecone_base::node_health::quorum::LostQuorums;
 use bristlecone_base::retry::RetryPolicy;
+use bristlecone_base::single_flight::SingleFlight;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{Done, MetaCall, MetaReply, meta_call, request, response};
@@ -18,7 +19,7 @@ use bristlecone_storage::runtime::Clock;
 use bristlecone_storage::state::{Batch, BatchBuilder, StateStore};
 use bristlecone_transport::{PeerError, Peers};
 use futures::future::BoxFuture;
-use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::decide::decide;
@@ -108,19 +109,12 @@ pub struct Meta {
     group: Group,
     peers: Peers,
     mailbox: mpsc::Sender<Change>,
-    barriers: Arc<Barriers>,
+    /// Concurrent callers share read barriers, so that a node has at most one in flight.
+    barriers: Arc<SingleFlight<()>>,
     lost_quorums: LostQuorums,
     deletions: Deletions,
     forwarded: Forwarded,
     jobs: Jobs,
-}
-
-/// Lets concurrent callers share read barriers, so that a node has at most one in flight.
-#[derive(Debug, Default)]
-struct Barriers {
-    started: AtomicU64,
-    /// The number of the last barrier that succeeded. Locked while a barrier is in flight.
-    passed: Mutex<u64>,
 }
 
 #[derive(Debug)]
@@ -221,20 +215,19 @@ impl Meta {
     pub fn catch_up(&self) -> BoxFuture<'_, Result<(), Rejection>> {
         Box::pin(async move {
             let deadline = Instant::now() + BARRIER_TIMEOUT;
-            // A barrier that is already in flight may have started before the change that the caller needs to see. So only
-            // a barrier that starts after this point counts.
-            let too_old = self.barriers.started.load(Ordering::Acquire);
-            let barrier = async {
-                let _span = bristlecone_base::traces::child("metadata read barrier");
-                let mut passed = self.barriers.passed.lock().await;
+            let round = async {
                 let mut retries = RETRY.begin();
-                while *passed <= too_old {
-                    let number = self.barriers.started.fetch_add(1, Ordering::AcqRel) + 1;
+                loop {
                     match self.call_leader(meta_call::Kind::ReadBarrier(Done {}), deadline).await {
-                        Ok(reply) if self.await_index(reply.index, BARRIER_TIMEOUT).await => *passed = number,
+                        Ok(reply) if self.await_index(reply.index, BARRIER_TIMEOUT).await => return,
                         _ => retries.pause().await,
                     }
                 }
+            };
+            let barrier = async {
+                let _span = bristlecone_base::traces::child("metadata read barrier");
+                // A barrier that is in flight may have started before the change that the caller needs to see.
+                self.barriers.next(round).await;
             };
             // Box the barrier. It rarely runs, but would otherwise enlarge the future of every request.
             let passed = timeout_at(deadline, Box::pin(self.unless_quorum_lost(barrier))).await.unwrap_or_else(|_| {

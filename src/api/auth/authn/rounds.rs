@@ -3,6 +3,9 @@
 //! # Contract
 //! One task runs the rounds, so at most one is in flight, and it pauses between them. A caller is served only by a
 //! round that began after it asked, because an earlier round may have missed the change that the caller needs.
+//!
+//! Unlike a round of `SingleFlight`, one of these outlives its callers, who are not authenticated yet and could
+//! otherwise keep it from ever finishing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bristlecone_backup::agent::current_as_of;
 use bristlecone_base::live_charts::History;
 use bristlecone_base::members::ask_members;
+use bristlecone_base::single_flight::SingleFlight;
 use bristlecone_control::cluster_status::{self, ClusterView};
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::time::{nanos, timestamp};
@@ -25,7 +26,6 @@ use futures::future::join;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::shared_rounds::SharedRounds;
 use super::{Admin, Result, STATUS_TIMEOUT};
 
 /// How long a round serves periodic calls. With a whole second, a viewer that asks every second would get each result
@@ -35,8 +35,8 @@ const PERIODIC_AGE_MAX: Duration = Duration::from_millis(900);
 /// The state that the calls of `ClusterStatus` share.
 #[derive(Debug, Default)]
 pub(super) struct StatusReports {
-    ordinary: SharedRounds<Report>,
-    periodic: SharedRounds<Report>,
+    ordinary: SingleFlight<Report>,
+    periodic: SingleFlight<Report>,
     /// Only periodic rounds update it.
     history: Mutex<History>,
 }

@@ -42,7 +42,6 @@ mod rotate_ca;
 mod rotate_token_key;
 mod run_backup;
 mod schedule_backup;
-mod shared_rounds;
 mod split_shard;
 mod transfer_leader;
 mod undelete_namespace;

@@ -9,14 +9,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 /// The latest result of a repeated round.
 #[derive(Debug)]
-pub(super) struct SharedRounds<T> {
+pub struct SingleFlight<T> {
     /// The number of rounds that have begun.
     begun: AtomicU64,
-    latest: Mutex<Option<Round<T>>>,
+    pause: Duration,
+    /// Locked while a round is in flight.
+    state: Mutex<State<T>>,
+}
+
+#[derive(Debug)]
+struct State<T> {
+    /// When the last round began, even if it was canceled.
+    began: Option<Instant>,
+    latest: Option<Round<T>>,
 }
 
 #[derive(Debug)]
@@ -26,13 +35,18 @@ struct Round<T> {
     result: Arc<T>,
 }
 
-impl<T> Default for SharedRounds<T> {
+impl<T> Default for SingleFlight<T> {
     fn default() -> Self {
-        Self { begun: AtomicU64::new(0), latest: Mutex::new(None) }
+        Self::paced(Duration::ZERO)
     }
 }
 
-impl<T> SharedRounds<T> {
+impl<T> SingleFlight<T> {
+    /// Creates one whose rounds begin at least `pause` apart, so that more calls do not cause more rounds.
+    pub fn paced(pause: Duration) -> Self {
+        Self { begun: AtomicU64::new(0), pause, state: Mutex::new(State { began: None, latest: None }) }
+    }
+
     /// Returns the result of a round that begins after this call. Runs `round` unless another call has run one.
     pub async fn next(&self, round: impl Future<Output = T>) -> Arc<T> {
         let too_old = self.begun.load(Ordering::SeqCst);
@@ -46,13 +60,17 @@ impl<T> SharedRounds<T> {
     }
 
     async fn reuse_or_run(&self, is_usable: impl Fn(&Round<T>) -> bool, round: impl Future<Output = T>) -> Arc<T> {
-        let mut latest = self.latest.lock().await;
-        if let Some(latest) = latest.as_ref().filter(|latest| is_usable(latest)) {
+        let mut state = self.state.lock().await;
+        if let Some(latest) = state.latest.as_ref().filter(|latest| is_usable(latest)) {
             return Arc::clone(&latest.result);
         }
+        if let Some(due) = state.began.map(|began| began + self.pause).filter(|due| *due > Instant::now()) {
+            sleep_until(due).await;
+        }
+        state.began = Some(Instant::now());
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let result = Arc::new(round.await);
-        *latest = Some(Round { number, ended: Instant::now(), result: Arc::clone(&result) });
+        state.latest = Some(Round { number, ended: Instant::now(), result: Arc::clone(&result) });
         result
     }
 }
@@ -75,7 +93,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn calls_share_the_first_round_that_begins_after_them() {
-        let (rounds, origin) = (SharedRounds::default(), Instant::now());
+        let (rounds, origin) = (SingleFlight::default(), Instant::now());
         let call = async |arrival_ms| {
             sleep(Duration::from_millis(arrival_ms)).await;
             *rounds.next(slow_round(origin)).await
@@ -85,7 +103,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_periodic_calls_cause_few_rounds() {
-        let (rounds, origin) = (SharedRounds::default(), Instant::now());
+        let (rounds, origin) = (SingleFlight::default(), Instant::now());
         let call = async |number: u64| {
             sleep(Duration::from_millis(number * 10)).await;
             rounds.recent(SECOND, slow_round(origin)).await
@@ -95,8 +113,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn calls_that_arrive_between_two_paced_rounds_share_the_next() {
+        let (rounds, origin) = (SingleFlight::paced(Duration::from_millis(20)), Instant::now());
+        let call = async |arrival_ms| {
+            sleep(Duration::from_millis(arrival_ms)).await;
+            *rounds.next(async { origin.elapsed().as_millis() }).await
+        };
+        assert_eq!(join_all([0, 1, 2, 19, 21, 30, 100].map(call)).await, [0, 20, 20, 20, 40, 40, 100]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_canceled_call_does_not_fail_the_others() {
-        let (rounds, origin) = (SharedRounds::default(), Instant::now());
+        let (rounds, origin) = (SingleFlight::default(), Instant::now());
         let canceled = async { timeout(SECOND / 2, rounds.next(slow_round(origin))).await.is_err() };
         let (was_canceled, began) = join(canceled, rounds.next(slow_round(origin))).await;
         assert_eq!((was_canceled, *began), (true, 500));
