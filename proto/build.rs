@@ -71,7 +71,7 @@ const BOXED: &[&str] = &[
     ".bristlecone.record.v1.Entity.staging",
     ".bristlecone.record.v1.Head.standalone",
     ".bristlecone.record.v1.Head.routing",
-    ".bristlecone.record.v1.Head.admission",
+    ".bristlecone.record.v1.Head.start_queue",
     ".bristlecone.record.v1.Head.time_skipping",
     ".bristlecone.record.v1.ScheduleHead.time_skipping",
     ".bristlecone.record.v1.Activity.permit",

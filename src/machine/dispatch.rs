@@ -20,7 +20,7 @@ use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
     terminate, time_skipping, update, workflow_task,
 };
-use crate::{Row, Step, activity, admission, callback, import, nexus, reply, schedule};
+use crate::{Row, Step, activity, callback, import, nexus, reply, schedule, start_queue};
 
 /// Applies an input to the draft's entity.
 pub(crate) fn decide(draft: Draft<'_>, input: &Kind) -> Step {
@@ -55,8 +55,8 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::StartWorkflowTask(input) => workflow_task::start_workflow_task(draft, input),
         Kind::UndoWorkflowTaskStart(input) => workflow_task::undo_workflow_task_start(draft, input),
         Kind::StickyUnavailable(input) => workflow_task::sticky_unavailable(draft, input),
-        Kind::AdmitWorkflow(input) => admission::admit(draft, input),
-        Kind::CountWorkflow(input) => admission::count(draft, input),
+        Kind::DequeueWorkflow(input) => start_queue::dequeue(draft, input),
+        Kind::CountWorkflow(input) => start_queue::count(draft, input),
         Kind::PersistTaskStart(input) => workflow_task::persist_task_start(draft, input),
         Kind::CompleteWorkflowTask(input) => workflow_task::complete_workflow_task(draft, input),
         Kind::FailWorkflowTask(input) => workflow_task::fail_workflow_task(draft, input),
@@ -218,7 +218,7 @@ fn release(mut draft: Draft<'_>) -> Step {
     draft.record_mut().quarantined.clear();
     // The shard removes the task and permit rows of a quarantined entity, so that they do not block their queues.
     let tasks = tasks::waiting(draft.entity());
-    let permit = draft.entity().current().and_then(|run| Some(permits::of_run(run, Some(admission::permit(run)?))));
+    let permit = draft.entity().current().and_then(|run| Some(permits::of_run(run, Some(start_queue::permit(run)?))));
     let mut step = draft.finish(reply::done());
     step.rows.extend(tasks.into_iter().map(|(key, task)| Row::Task { key, task: Some(task) }).chain(permit));
     step

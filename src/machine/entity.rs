@@ -267,9 +267,9 @@ impl Run {
         self.head.status == bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus::Paused as i32
     }
 
-    /// Returns whether a workflow limit keeps the run's tasks from workers; see [`crate::admission`].
-    pub fn awaits_admission(&self) -> bool {
-        self.head.admission.as_ref().is_some_and(|admission| admission.is_waiting)
+    /// Returns whether a workflow limit keeps the run's tasks from workers; see [`crate::start_queue`].
+    pub fn waits_for_limit(&self) -> bool {
+        self.head.start_queue.as_ref().is_some_and(|admission| admission.is_waiting)
     }
 
     /// Returns whether the first workflow task is waiting for a start delay, cron time or retry backoff.

@@ -23,7 +23,6 @@
 extern crate alloc;
 
 pub mod activity;
-pub mod admission;
 pub mod budget;
 pub mod callback;
 pub mod context;
@@ -36,6 +35,7 @@ mod payload;
 pub mod reply;
 pub mod retention;
 pub mod schedule;
+pub mod start_queue;
 pub mod stuck;
 pub mod time;
 pub mod validate;

@@ -61,8 +61,8 @@ impl Route {
         let is_pinned = parse(key_version).is_some_and(|pinned| {
             kind != TaskKind::Activity || lookup.version_has_queue(namespace_id, &pinned, kind, queue)
         });
-        // In an admission queue, the version is a lane.
-        if is_pinned || kind == TaskKind::Admission {
+        // In a start queue, the version is a lane.
+        if is_pinned || kind == TaskKind::StartQueue {
             return Self::to(Target { version: key_version.into(), revision: 0 });
         }
         let route = lookup.queue_route(namespace_id, kind, queue);

@@ -62,7 +62,7 @@ impl Startup {
         self.is_new && self.identity.founding.is_some()
     }
 
-    /// Starts to dial and admit members. The identity must be durable.
+    /// Starts to dial and accept members. The identity must be durable.
     ///
     /// # Errors
     /// There are too many members.
@@ -129,7 +129,7 @@ fn bootstrap(
 fn join(reply: JoinReply, restored: Option<&RestoredData>) -> anyhow::Result<Startup> {
     let cluster = reply.cluster.context("the join response has no cluster record")?;
     let me = reply.member.context("the join response has no member record")?;
-    first_start::check_admission(restored, &cluster, reply.founding.is_some())?;
+    first_start::check_joined_cluster(restored, &cluster, reply.founding.is_some())?;
     tracing::info!(cluster_id = cluster.cluster_id, node = me.node_id, "joining a cluster");
     let identity = new_identity(cluster, &me, reply.founding);
     Ok(Startup { identity, is_new: true, members: reply.members, authority: reply.authority })

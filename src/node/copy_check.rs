@@ -3,7 +3,7 @@
 //! # Contract
 //! Peers reject a copy in the handshake (`transport/history.rs`), and this module makes the copy itself exit. Before a
 //! process connects to any peer, it probes its former address, all members and its seeds. If the process is a copy, a
-//! node that recognizes it can then stop it before another node admits it. The process keeps probing for as long as
+//! node that recognizes it can then stop it before another node accepts it. The process keeps probing for as long as
 //! members are missing, in case they were unreachable at first.
 //!
 //! Once a process has been part of a quorum, it needs stronger evidence to exit than it does during startup. Otherwise

@@ -1,7 +1,7 @@
 //! How a node with an empty data directory finds its cluster, or agrees with other such nodes to create one.
 //!
 //! # Contract
-//! The node sends a join request to every address of every seed, again and again. A member admits it. A node that is in
+//! The node sends a join request to every address of every seed, again and again. A member accepts it. A node that is in
 //! no cluster responds with its *key*, which is random and identifies its data directory. A cluster is created only
 //! when:
 //!
@@ -56,13 +56,13 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The outcome of discovery.
 #[derive(Debug)]
 pub(super) enum Found {
-    /// A member has admitted this node.
+    /// A member has accepted this node.
     Cluster(Box<JoinReply>),
     /// This node must create a cluster of these nodes. It is the first of them.
     Candidates(BootstrapSettings, Vec<Candidate>),
 }
 
-/// Asks the seeds until this node is admitted to a cluster or must create one.
+/// Asks the seeds until this node has joined a cluster or must create one.
 ///
 /// # Errors
 /// A member rejects this node for good, or the data directory is unreadable.
@@ -121,13 +121,13 @@ impl Discovery<'_> {
                 Ok(candidates) => return Ok(Some(Found::Candidates(settings, candidates))),
                 Err(reason) => reason,
             },
-            None => "no seed has admitted it".to_string(),
+            None => "no seed has accepted it".to_string(),
         };
         self.report(&reason, &survey.describe(&self.applicant.candidate.key));
         Ok(None)
     }
 
-    /// Sends a join request. The inner result is the admission, or else what the node at `address` said.
+    /// Sends a join request. The inner result is the acceptance, or else what the node at `address` said.
     async fn join(&mut self, address: &str) -> anyhow::Result<Result<JoinReply, Answer>> {
         let Candidate { key, member, restore, .. } = self.applicant.candidate.clone();
         let has_waited = |delay: &Duration| self.silent_since.is_some_and(|since| since.elapsed() >= *delay);

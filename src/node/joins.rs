@@ -135,7 +135,7 @@ impl Gatekeeper {
     /// Returns the response, or `None` if the node may get an id from the metadata.
     async fn screen(&self, join: &JoinRequest) -> Option<response::Kind> {
         let view = self.meta.view();
-        if let Some(reply) = self.admit_first_member(&view, &join.request_key) {
+        if let Some(reply) = self.accept_first_member(&view, &join.request_key) {
             return Some(response::Kind::Join(reply));
         }
         if !view.is_initialized() {
@@ -174,7 +174,7 @@ impl Gatekeeper {
         caller.begin("", ids).await.map(|()| caller)
     }
 
-    fn admit_first_member(&self, view: &MetaView, key: &str) -> Option<JoinReply> {
+    fn accept_first_member(&self, view: &MetaView, key: &str) -> Option<JoinReply> {
         let founding = self.founding.as_ref()?;
         let node_id = *founding.node_ids.get(key)?;
         if view.member(node_id).is_some_and(|member| member.state() == State::Removed) {

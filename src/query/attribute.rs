@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::{activity, admission, nexus, stuck};
+use bristlecone_machine::{activity, nexus, start_queue, stuck};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
@@ -66,7 +66,7 @@ pub const STUCK: &str = stuck::ATTRIBUTE;
 pub const WAITING_FOR: &str = "BristleconeWaitingFor";
 /// Attributes that Temporal does not have. The RPCs that list search attributes leave them out.
 const EXTENSIONS: [(&str, Kind); 3] =
-    [(STUCK, Kind::KeywordList), (WAITING_FOR, Kind::KeywordList), (admission::WAITS_ATTRIBUTE, Kind::Bool)];
+    [(STUCK, Kind::KeywordList), (WAITING_FOR, Kind::KeywordList), (start_queue::WAITS_ATTRIBUTE, Kind::Bool)];
 
 /// Attribute that marks internal executions, such as schedules and batch jobs. They are hidden from queries that do not
 /// mention it.

@@ -264,7 +264,7 @@ async fn initiate(
                           replaced";
             Err(Refused::new(Refusal::NotYet, reason.into()))
         }
-        (Ok(_), Expected::Node(peer_state)) => context.history.admit(&me, &hello, peer_state).map(Some),
+        (Ok(_), Expected::Node(peer_state)) => context.history.accept(&me, &hello, peer_state).map(Some),
     }?;
     Ok(connection(reader, writer, &hello, lane, Arc::clone(address), attachment, proof))
 }
@@ -285,7 +285,7 @@ impl From<ConnectionError> for NotServed {
 }
 
 /// Performs the acceptor's side of the handshake. If the connection is a probe, the dialler is told whether it would be
-/// admitted, and the connection is then closed.
+/// accepted, and the connection is then closed.
 pub(super) async fn accept(
     peers: &Peers,
     stream: Box<dyn ByteStream>,
@@ -317,7 +317,7 @@ pub(super) async fn accept(
     if is_own_copy {
         context.history.saw_own_copy();
     }
-    let verdict = admit_dialler(peers, &me, &hello, &proof).await;
+    let verdict = accept_dialler(peers, &me, &hello, &proof).await;
     let mut answer = Hello { expected_node_id: hello.node_id, probe: hello.probe, ..own_hello(context, &me) };
     if let Err(refused) = &verdict {
         answer.refused = refused.message.split_at(refused.message.floor_char_boundary(STRING_BYTES_MAX)).0.to_string();
@@ -325,12 +325,12 @@ pub(super) async fn accept(
     }
     if hello.probe {
         answer.connected = !peers.connected().is_empty();
-        answer.saw_exit = verdict.as_ref().is_ok_and(|admitted| admitted.saw_exit);
+        answer.saw_exit = verdict.as_ref().is_ok_and(|accepted| accepted.saw_exit);
     }
     let sent = with_timeout(HELLO_TIME_MAX, send(&mut writer, &answer)).await;
     let refused = match verdict {
         Ok(_) if hello.probe => return Err(NotServed::Ignored),
-        Ok(Admitted { lane, attachment, .. }) => {
+        Ok(AcceptedDialler { lane, attachment, .. }) => {
             sent?;
             return Ok(connection(reader, writer, &hello, lane, address, attachment, proof));
         }
@@ -370,7 +370,7 @@ pub(super) enum Access {
 }
 
 /// A dialler that passed all checks.
-struct Admitted {
+struct AcceptedDialler {
     lane: Lane,
     /// `None` on a restricted connection, and for a probe.
     attachment: Option<Attachment>,
@@ -379,7 +379,12 @@ struct Admitted {
 }
 
 /// Runs all of the acceptor's checks.
-async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello, proof: &Proof) -> Result<Admitted, Refused> {
+async fn accept_dialler(
+    peers: &Peers,
+    me: &Identity,
+    hello: &Hello,
+    proof: &Proof,
+) -> Result<AcceptedDialler, Refused> {
     let Context { policy, history, .. } = &*peers.context;
     if hello.expected_node_id != 0 && !hello.cluster_id.is_empty() && hello.cluster_id != me.cluster_id {
         policy.expected_here(hello.expected_node_id, &hello.cluster_id);
@@ -393,16 +398,16 @@ async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello, proof: &Proo
     let lane = if hello.probe { Some(Lane::Calls) } else { Lane::from_number(hello.lane) };
     let lane = lane.ok_or_else(|| Refused::other(format!("unknown lane {}", hello.lane)))?;
     if access == Access::Restricted || proof.is_token() {
-        return Ok(Admitted { lane, attachment: None, saw_exit: false });
+        return Ok(AcceptedDialler { lane, attachment: None, saw_exit: false });
     }
     let peer_state = peers.peer_state(hello.node_id).map_err(|error| Refused::other(error.to_string()))?;
     history.validate(me, hello, &peer_state)?;
     if hello.probe {
-        return Ok(Admitted { lane, attachment: None, saw_exit: peer_state.has_exited() });
+        return Ok(AcceptedDialler { lane, attachment: None, saw_exit: peer_state.has_exited() });
     }
     let published = with_timeout(HELLO_TIME_MAX, history.publish(me)).await;
     published.map_err(|error| Refused::other(format!("node {} cannot write its log: {error}", me.node_id)))?;
-    Ok(Admitted { lane, attachment: Some(history.admit(me, hello, &peer_state)?), saw_exit: false })
+    Ok(AcceptedDialler { lane, attachment: Some(history.accept(me, hello, &peer_state)?), saw_exit: false })
 }
 
 /// Runs the checks that both sides apply: protocol version, cluster id, node id and feature levels.

@@ -80,9 +80,9 @@ pub(super) struct History {
 pub(super) enum Phase {
     /// The history has not been read yet.
     Loading,
-    /// Probes are answered, but no peer is admitted, because this process may still turn out to be a copy.
+    /// Probes are answered, but no peer is accepted, because this process may still turn out to be a copy.
     Checking,
-    /// Peers are admitted.
+    /// Peers are accepted.
     #[default]
     Open,
 }
@@ -183,7 +183,7 @@ impl History {
         self.state.lock().addresses.clone()
     }
 
-    /// Returns the address at which each peer was last admitted.
+    /// Returns the address at which each peer was last accepted.
     pub(super) fn peer_addresses(&self) -> Vec<(u64, String)> {
         self.state.lock().peers.iter().map(|(node_id, known)| (*node_id, known.address.clone())).collect()
     }
@@ -257,7 +257,7 @@ impl History {
 
     /// Runs [`History::validate`] and, on success, records the sender as that peer and disconnects its earlier
     /// processes.
-    pub(super) fn admit(
+    pub(super) fn accept(
         &self,
         me: &Identity,
         hello: &Hello,
@@ -280,7 +280,7 @@ impl History {
         Ok(peer_state.attach(Process::of(hello), &hello.address))
     }
 
-    /// Merges the periodic report of an admitted process. Returns `false` if the peer and this node know different
+    /// Merges the periodic report of an accepted process. Returns `false` if the peer and this node know different
     /// copies of some third node; the peer must then be disconnected.
     pub(super) fn apply_report(&self, node_id: u64, process: Process, report: &RunReport) -> bool {
         let mut state = self.state.lock();
@@ -318,7 +318,7 @@ impl State {
         if me.incarnation == 0 || self.phase == Phase::Loading || (self.phase == Phase::Checking && !hello.probe) {
             return Err(Refused::new(Refusal::NotYet, format!("node {} is starting", me.node_id)));
         }
-        if planted!(CopyAdmitted) {
+        if planted!(CopyAccepted) {
             return Ok(());
         }
         let (node_id, here) = (hello.node_id, me.node_id);
@@ -394,7 +394,7 @@ impl State {
     fn disputed(&self, theirs: &[NodeRuns]) -> Option<u64> {
         let differs =
             |peer: &&NodeRuns| self.peers.get(&peer.node_id).is_some_and(|known| !runs::agree(&known.runs, &peer.runs));
-        theirs.iter().find(differs).map(|peer| peer.node_id).filter(|_| !planted!(CopyAdmitted))
+        theirs.iter().find(differs).map(|peer| peer.node_id).filter(|_| !planted!(CopyAccepted))
     }
 
     /// Raises the tick counts of known runs to those in `theirs`. Unknown runs are ignored, because a new run is

@@ -69,7 +69,7 @@ struct Registration {
     address: Option<Arc<str>>,
     /// The peer's address in the metadata, which lags behind a move.
     registered: Option<Arc<str>>,
-    /// Whether `address` was announced by the admitted process itself.
+    /// Whether `address` was announced by the accepted process itself.
     is_announced: bool,
     process: Process,
     removed: bool,
@@ -159,7 +159,7 @@ impl PeerState {
         self.registration.send_modify(|registration| registration.removed = true);
     }
 
-    /// Registers a connection with an admitted process that announced `address` (empty if it announced none).
+    /// Registers a connection with an accepted process that announced `address` (empty if it announced none).
     /// Connections with any other process of this peer close.
     pub(super) fn attach(self: &Arc<Self>, process: Process, address: &str) -> Attachment {
         self.connections.fetch_add(1, Ordering::Relaxed);
@@ -184,8 +184,8 @@ impl PeerState {
 
     /// Returns whether a process other than `process` is connected as this peer.
     pub(super) fn runs_other_than(&self, process: Process) -> bool {
-        let admitted = self.registration.borrow().process;
-        admitted != process && admitted != Process::default() && self.is_connected()
+        let accepted = self.registration.borrow().process;
+        accepted != process && accepted != Process::default() && self.is_connected()
     }
 
     /// Records that the peer just closed or reset a connection.

@@ -2,7 +2,7 @@
 //! ticks (see `runs.rs`) so that its peers can detect copies of its own directory.
 //!
 //! # Contract
-//! A probe is a handshake that only reports whether the dialler would be admitted. Neither side admits a process or
+//! A probe is a handshake that only reports whether the dialler would be accepted. Neither side accepts a process or
 //! stores anything.
 
 use std::io;
@@ -40,7 +40,7 @@ pub enum ProbeResult {
         /// Whether it is connected to peers.
         is_connected: bool,
     },
-    /// A member that would admit this process.
+    /// A member that would accept this process.
     Accepted {
         /// The member's id.
         node_id: u64,
@@ -75,7 +75,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Starts admitting members, and reporting this run's ticks to them every second.
+    /// Starts accepting members, and reporting this run's ticks to them every second.
     pub fn open(&self) {
         self.context.history.set_phase(Phase::Open);
         self.context.tasks.spawn(self.clone().tick());
@@ -96,12 +96,12 @@ impl Peers {
         self.context.history.addresses()
     }
 
-    /// Returns each peer's id and the address at which it was last admitted, by this process or an earlier one.
+    /// Returns each peer's id and the address at which it was last accepted, by this process or an earlier one.
     pub fn remembered_addresses(&self) -> Vec<(u64, String)> {
         self.context.history.peer_addresses()
     }
 
-    /// Finds out what listens at `address` and whether it would admit this process. If the listener is a member to
+    /// Finds out what listens at `address` and whether it would accept this process. If the listener is a member to
     /// which this node has no connection, this node dials that member at its advertised address from then on.
     ///
     /// The name lookup, the connection and the response each have a timeout of `time`. The result is

@@ -223,8 +223,8 @@ bugs! {
     ReceiptsLost,
     /// Recovery mistakes a lost log tail for one that was never written.
     LostTailAccepted,
-    /// The handshake admits whichever process claims a node id last.
-    CopyAdmitted,
+    /// The handshake accepts whichever process claims a node id last.
+    CopyAccepted,
     /// A stopping node ends its polls without withdrawing them from the brokers or waiting for in-flight claims.
     PollsNotWithdrawn,
     /// Recovery from surviving disks drops the log entries that are not known to be committed.

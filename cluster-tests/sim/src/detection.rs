@@ -42,7 +42,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::UnreadMessageOvertaken | Bug::BacklogTailForgotten | Bug::SweepSkipsNamespaces => &["backlogs"],
         Bug::BufferedDeleteCanceled => &["coalescing"],
         Bug::StepNotMeasured => &["limits"],
-        Bug::CopyAdmitted => &["copies"],
+        Bug::CopyAccepted => &["copies"],
         Bug::RoutingNotFenced | Bug::DrainedAtFirstCount => &["deployments"],
         Bug::SpeculativeTaskNotHandedOver | Bug::SoftStartsNotInherited | Bug::DeliveriesNotChecked => {
             &["workflow-tasks"]

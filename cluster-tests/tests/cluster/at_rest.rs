@@ -38,7 +38,7 @@ async fn only_the_owner_can_read_the_data() {
 }
 
 #[tier(ci, idle)]
-async fn the_stored_rows_admit_no_node_and_reveal_no_other_namespace() {
+async fn the_stored_rows_let_no_node_join_and_reveal_no_other_namespace() {
     let mut cluster = Cluster::unstarted("leaked-rows", 1);
     let token = Command::new(server_binary()).args(["cluster", "token", "generate"]).output().expect("run the CLI");
     cluster.node(1).flags = vec![format!("--join-token={}", assert_success(&token).trim())];

@@ -179,8 +179,8 @@ async fn a_staged_reset_outlasts_its_call_is_shared_by_requests_and_takes_over_a
     assert_eq!(api.count("TemporalWaitsForLimit = true AND WorkflowId = 'waiting'").await.expect("counted"), 1);
     let end = CommandAttributes::CompleteWorkflowExecutionCommandAttributes(Default::default());
     complete(&api, NAMESPACE, task.task_token, vec![command(CommandType::CompleteWorkflowExecution, end)]).await;
-    let admitted = poll_workflow(&api, NAMESPACE, "q").await.workflow_execution.unwrap_or_default();
-    assert_eq!(admitted.workflow_id, "waiting");
+    let dequeued = poll_workflow(&api, NAMESPACE, "q").await.workflow_execution.unwrap_or_default();
+    assert_eq!(dequeued.workflow_id, "waiting");
 }
 
 #[tier(ci)]

@@ -102,7 +102,7 @@ fn type_name(kind: TaskKind) -> &'static str {
         TaskKind::Workflow | TaskKind::Query => "workflow",
         TaskKind::Activity => "activity",
         TaskKind::Nexus => "nexus",
-        TaskKind::Unspecified | TaskKind::Admission => "unknown",
+        TaskKind::Unspecified | TaskKind::StartQueue => "unknown",
     }
 }
 

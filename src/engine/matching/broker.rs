@@ -12,7 +12,6 @@
 //! queues, such as creating or evicting one, takes `&mut self`. A queue is locked before its limiter, and nothing is
 //! locked while one of the other locks is held.
 
-mod admission;
 mod capacity;
 mod describe;
 mod digest;
@@ -23,6 +22,7 @@ mod memory;
 mod poll_queue;
 mod pool;
 mod splits;
+mod start_queue;
 #[cfg(test)]
 mod tests;
 mod withdraw;
@@ -331,7 +331,7 @@ impl Brokers {
             return Vec::new();
         }
         let (matches, pause) = match key.kind() {
-            TaskKind::Admission => (queue.admit(key, limiter.as_deref_mut(), now), None),
+            TaskKind::StartQueue => (queue.dequeue_runs(key, limiter.as_deref_mut(), now), None),
             _ => queue.matches(key, limiter.as_deref_mut(), now),
         };
         for matched in &matches {

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::admission::{self, ALL_TYPES, Lane};
+use bristlecone_machine::start_queue::{self, ALL_TYPES, Lane};
 use bristlecone_proto::node::{KeyStatus, Throttle};
 use bristlecone_proto::record::{ConcurrencyLimit, Permit};
 use bristlecone_storage::planted;
@@ -43,14 +43,14 @@ struct Ranks(BTreeMap<u32, u32>);
 
 /// Returns the name under which a permit is counted. Peers parse it, so a change of this function is a format change.
 pub fn counted_as(permit: &Permit) -> String {
-    if permit.task_queue == admission::QUEUE {
+    if permit.task_queue == start_queue::QUEUE {
         class(permit.parent_at_depth.unwrap_or(CHILDLESS), &permit.workflow_type, &permit.fairness_key)
     } else {
         permit.fairness_key.clone()
     }
 }
 
-/// Returns the class of a run that is being admitted.
+/// Returns the class of a run that is being dequeued.
 pub(super) fn class_of_ticket(lane: Lane<'_>, fairness_key: &str) -> String {
     class(CHILDLESS, lane.workflow_type, fairness_key)
 }
@@ -84,13 +84,13 @@ impl Holders {
     }
 
     /// Returns whether a run with this fairness key may begin, given that its lane is not full.
-    pub fn admits(&self, limits: &ConcurrencyLimit, lane: Lane<'_>, key: &str) -> bool {
+    pub fn allows(&self, limits: &ConcurrencyLimit, lane: Lane<'_>, key: &str) -> bool {
         let of_type = |name| Some((name, limits.workflow_types.get(name)?));
         let mut covering =
-            types_of(lane.workflow_type).filter_map(of_type).filter(|(_, it)| admission::covers(it, key));
+            types_of(lane.workflow_type).filter_map(of_type).filter(|(_, it)| start_queue::covers(it, key));
         covering.all(|(name, limit)| {
             !limit.is_counting
-                && admission::key_max(limit, key).is_none_or(|max| self.of_key(name, key, lane.depth) < max)
+                && start_queue::key_max(limit, key).is_none_or(|max| self.of_key(name, key, lane.depth) < max)
                 && self.total(ALL_TYPES, lane.depth) < RUNNING_MAX
         })
     }
@@ -107,7 +107,7 @@ impl Holders {
 
     /// Describes a fairness key under the limit of a type. The throttle is only that of the key's own limit.
     pub fn describe_key(&self, workflow_type: &str, limit: &ConcurrencyLimit, key: &str) -> KeyStatus {
-        let (running, max) = (self.of_key(workflow_type, key, 0), admission::key_max(limit, key));
+        let (running, max) = (self.of_key(workflow_type, key, 0), start_queue::key_max(limit, key));
         let throttle = if max.is_some_and(|max| running >= max) { Throttle::Key } else { Throttle::None };
         KeyStatus { fairness_key: key.to_owned(), running: running.into(), waiting: 0, max, throttle: throttle.into() }
     }

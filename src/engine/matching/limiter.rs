@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::admission;
+use bristlecone_machine::start_queue;
 use bristlecone_proto::node::{CountPermits, KeyStatus, PermitReport, QueueKey, Throttle, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Ballot, ConcurrencyLimit, LimitOwner};
@@ -47,7 +47,7 @@ const TAKEOVER_PAUSE: Duration = Duration::from_secs(1);
 /// Size of a count or a ticket, with a fairness key of maximum length.
 pub(super) const COUNT_BYTES: usize = 160;
 
-/// Identifies an activity task queue, or an admission queue, that has or had a concurrency limit.
+/// Identifies an activity task queue, or a start queue, that has or had a concurrency limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LimitedQueue {
     /// The id of the queue's namespace.
@@ -96,7 +96,7 @@ struct Used {
     total: u32,
     /// No entry is 0.
     by_key: BTreeMap<String, u32>,
-    /// Set for an admission queue, whose keys are classes.
+    /// Set for a start queue, whose keys are classes.
     holders: Option<Holders>,
 }
 
@@ -173,7 +173,7 @@ impl Limiter {
         self.is_covered || planted!(SilentShardUncounted)
     }
 
-    /// Returns the runs that hold the permits of an admission queue.
+    /// Returns the runs that hold the permits of a start queue.
     pub(super) fn holders(&self) -> &Holders {
         self.used.holders.as_ref().unwrap_or(Holders::none())
     }
@@ -305,7 +305,7 @@ impl Limiter {
     }
 
     fn max_of(&self, key: &str) -> Option<u32> {
-        admission::key_max(&self.limit, key)
+        start_queue::key_max(&self.limit, key)
     }
 
     /// Drops what a full report replaces: the shard's extent and counts, and its tickets below `floor`.

@@ -52,7 +52,7 @@ impl Queues {
         let (now, wall) = (Instant::now(), self.inner.clock.wall());
         let describe = |queue: &QueueKey| {
             let brokers = self.inner.brokers.read();
-            if queue.kind() == TaskKind::Admission {
+            if queue.kind() == TaskKind::StartQueue {
                 let types = request.workflow_types.iter();
                 return types.map(|name| brokers.describe_workflow_limit(queue, name, request)).collect();
             }
@@ -107,7 +107,7 @@ impl Queues {
     /// Sets the gauges of this node's limiters.
     fn publish_limits(&self, view: &MetaView, gauges: &mut SampledGauges) {
         let mut queues = self.inner.brokers.read().limited_queues();
-        for queue in queues.extract_if(.., |queue| queue.kind() == TaskKind::Admission) {
+        for queue in queues.extract_if(.., |queue| queue.kind() == TaskKind::StartQueue) {
             self.add_workflow_gauges(view, queue, gauges);
         }
         let request = DescribeLimits { queues, ..DescribeLimits::default() };

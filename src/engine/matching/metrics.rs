@@ -100,12 +100,12 @@ impl Group for QueueSeries {
 }
 
 impl ClaimTimer {
-    /// Returns `None` for the claim of a query or an admission, and if metrics are not enabled.
+    /// Returns `None` for the claim of a query or of a run in a start queue, and if metrics are not enabled.
     pub fn start(claim: &Claim) -> Option<Self> {
         let is_task = claim.task.as_ref().is_some_and(|task| task.query_id == 0);
         let queue = claim.queue.as_ref().filter(|_| is_task && prometheus::is_enabled())?;
         let operation = match queue.kind() {
-            TaskKind::Admission => return None,
+            TaskKind::StartQueue => return None,
             TaskKind::Activity => ("RecordActivityTaskStarted", "HistoryClientRecordActivityTaskStarted"),
             _ => ("RecordWorkflowTaskStarted", "HistoryClientRecordWorkflowTaskStarted"),
         };
@@ -136,7 +136,7 @@ impl Queues {
         let backlogs = self.inner.brokers.read().backlogs(self.inner.clock.wall());
         // A queue that has moved stays here until it expires.
         let is_reported =
-            |queue: &QueueKey| queue.kind() != TaskKind::Admission && self.broker_of(queue) == self.inner.me;
+            |queue: &QueueKey| queue.kind() != TaskKind::StartQueue && self.broker_of(queue) == self.inner.me;
         for (queue, count, age) in backlogs.iter().filter(|(queue, ..)| is_reported(queue)) {
             let namespace = prometheus::namespace(&queue.namespace_id);
             let [operation, service] = Service::Matching.labels("TaskQueuePartitionManager");
@@ -151,7 +151,7 @@ impl Queues {
 pub(super) fn count_unpolled_tasks(queue: &QueueKey, tasks: u64) {
     if tasks > 0
         && queue.name != INTERNAL_TASK_QUEUE
-        && queue.kind() != TaskKind::Admission
+        && queue.kind() != TaskKind::StartQueue
         && let Some(series) = QueueSeries::of_queue(queue)
     {
         series.unpolled_tasks.increment(tasks);
@@ -175,7 +175,7 @@ fn task_type(kind: TaskKind) -> (&'static str, &'static str) {
         TaskKind::Workflow | TaskKind::Query => "Workflow",
         TaskKind::Activity => "Activity",
         TaskKind::Nexus => "Nexus",
-        TaskKind::Unspecified | TaskKind::Admission => "Unspecified",
+        TaskKind::Unspecified | TaskKind::StartQueue => "Unspecified",
     };
     ("task_type", name)
 }

@@ -5,8 +5,8 @@ mod workflows;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bristlecone_machine::admission;
 use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::start_queue;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ChangeConcurrencyLimit, QueueKey, TaskKind};
@@ -42,14 +42,14 @@ impl ConcurrencyLimits {
         self.namespaces.get(namespace_id)?.get(queue)
     }
 
-    /// Returns the limit that applies to a queue. Only activity queues and admission queues have one.
+    /// Returns the limit that applies to a queue. Only activity queues and start queues have one.
     pub fn of_queue(&self, queue: &QueueKey) -> Option<&Arc<ConcurrencyLimit>> {
         self.get(&queue.namespace_id, &queue.name).filter(|_| queue.kind() == limited_kind(&queue.name))
     }
 
     /// Returns the record with a namespace's limits on running workflows.
     pub fn of_workflows(&self, namespace_id: &str) -> Option<&ConcurrencyLimit> {
-        self.get(namespace_id, admission::QUEUE).map(|limits| &**limits)
+        self.get(namespace_id, start_queue::QUEUE).map(|limits| &**limits)
     }
 
     /// Returns the limits of a namespace, ordered by task queue name. Its workflow limits have the empty name.
@@ -85,7 +85,7 @@ impl ConcurrencyLimits {
 
 /// Returns the kind of the queue that a limit with this queue name applies to.
 pub(crate) fn limited_kind(name: &str) -> TaskKind {
-    if name == admission::QUEUE { TaskKind::Admission } else { TaskKind::Activity }
+    if name == start_queue::QUEUE { TaskKind::StartQueue } else { TaskKind::Activity }
 }
 
 /// Applies a change, and returns the queue's limit after it. A change that is already in effect writes nothing.
@@ -99,7 +99,7 @@ pub(super) fn change(
     if view.namespace_by_id(&queue.namespace_id).is_none_or(|namespace| namespace.is_deleted()) {
         return Err(reply::not_found("Namespace not found."));
     }
-    if queue.kind() == TaskKind::Admission {
+    if queue.kind() == TaskKind::StartQueue {
         return workflows::change(view, rows, &queue.namespace_id, change, now);
     }
     let known = view.concurrency_limits().get(&queue.namespace_id, &queue.name).map(|known| (**known).clone());

@@ -1,4 +1,4 @@
-//! The rules for raising the cluster's feature level, and for admitting a node at that level.
+//! The rules for raising the cluster's feature level, and for accepting a node at that level.
 //!
 //! # Contract
 //! The levels in a member's record prove nothing: the member may have been rolled back since. So the level is

@@ -43,7 +43,7 @@ impl Request {
         Self::begin(namespace_id, Service::Matching, || match kind {
             TaskKind::Activity => ("PollActivityTaskQueue", "MatchingClientPollActivityTaskQueue"),
             TaskKind::Nexus => ("PollNexusTaskQueue", "MatchingClientPollNexusTaskQueue"),
-            TaskKind::Workflow | TaskKind::Query | TaskKind::Admission | TaskKind::Unspecified => {
+            TaskKind::Workflow | TaskKind::Query | TaskKind::StartQueue | TaskKind::Unspecified => {
                 ("PollWorkflowTaskQueue", "MatchingClientPollWorkflowTaskQueue")
             }
         })
@@ -155,7 +155,7 @@ fn operation_of(kind: &Kind) -> (&'static str, &'static str) {
         | Kind::Archived(_)
         | Kind::CallbackAttempted(_)
         | Kind::NexusCallResult(_)
-        | Kind::AdmitWorkflow(_)
+        | Kind::DequeueWorkflow(_)
         | Kind::CountWorkflow(_)
         | Kind::Fence(_) => history!("Internal"),
     }

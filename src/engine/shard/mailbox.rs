@@ -17,7 +17,7 @@ use bristlecone_base::memory::{Budget, Charge, Exhausted, Priority, weigh};
 use bristlecone_machine as machine;
 use bristlecone_machine::input::{Lane, Properties};
 use bristlecone_proto::entity::{
-    AdmitWorkflow, EntityId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input, reply,
+    DequeueWorkflow, EntityId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input, reply,
 };
 use bristlecone_proto::node::{OfferedTask, QueueKey};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
@@ -232,9 +232,9 @@ impl Claim {
                 stamp: task.stamp,
                 poll,
             })
-        } else if self.queue.kind() == node::TaskKind::Admission {
+        } else if self.queue.kind() == node::TaskKind::StartQueue {
             let (run_id, scheduled_event_id) = (task.run_id.clone(), task.scheduled_event_id);
-            input::Kind::AdmitWorkflow(AdmitWorkflow { run_id, scheduled_event_id, stamp: task.stamp })
+            input::Kind::DequeueWorkflow(DequeueWorkflow { run_id, scheduled_event_id, stamp: task.stamp })
         } else {
             input::Kind::StartWorkflowTask(StartWorkflowTask {
                 run_id: task.run_id.clone(),

@@ -79,7 +79,7 @@ impl BatchMetrics {
                 {
                     self.sample(&series.transitions, head.transitions as f64);
                 }
-                Row::Task { key, task: Some(_) } if key.kind != TaskKind::Admission => {
+                Row::Task { key, task: Some(_) } if key.kind != TaskKind::StartQueue => {
                     self.count(series.tasks_added(key.kind), 1);
                 }
                 Row::Visibility { run_id, now: Some(_), .. } => runs::record_stuck(self, transition, run_id),
@@ -129,7 +129,7 @@ impl BatchMetrics {
     /// Adds the time for which a task waited on `queue` until this step started it.
     fn task_started(&mut self, namespace: &Namespace, kind: TaskKind, queue: &str, waited: [UnixNanos; 2]) {
         let (operation, task_type) = match kind {
-            TaskKind::Workflow | TaskKind::Admission => ("RecordWorkflowTaskStarted", "Workflow"),
+            TaskKind::Workflow | TaskKind::StartQueue => ("RecordWorkflowTaskStarted", "Workflow"),
             TaskKind::Activity => ("RecordActivityTaskStarted", "Activity"),
         };
         let [operation, service] = history(operation);
@@ -164,7 +164,7 @@ impl Transition<'_> {
 impl StepSeries {
     fn tasks_added(&self, kind: TaskKind) -> &Counter {
         match kind {
-            TaskKind::Workflow | TaskKind::Admission => &self.workflow_tasks_added,
+            TaskKind::Workflow | TaskKind::StartQueue => &self.workflow_tasks_added,
             TaskKind::Activity => &self.activity_tasks_added,
         }
     }

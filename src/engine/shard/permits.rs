@@ -1,5 +1,5 @@
 //! Counts the shard's running attempts on task queues that have a concurrency limit, and reports them to brokers.
-//! Running workflows count as the attempts of their namespace's admission queue.
+//! Running workflows count as the attempts of their namespace's start queue.
 //!
 //! # Contract
 //! This is the shard's half of the protocol in `matching::limiter`. For each limited queue, the shard stores an

@@ -240,7 +240,7 @@ pub fn task_kind(kind: TaskKind) -> node::TaskKind {
     match kind {
         TaskKind::Workflow => node::TaskKind::Workflow,
         TaskKind::Activity => node::TaskKind::Activity,
-        TaskKind::Admission => node::TaskKind::Admission,
+        TaskKind::StartQueue => node::TaskKind::StartQueue,
     }
 }
 
@@ -248,7 +248,7 @@ pub fn task_kind(kind: TaskKind) -> node::TaskKind {
 pub fn row_task_kind(kind: i32) -> TaskKind {
     match node::TaskKind::try_from(kind) {
         Ok(node::TaskKind::Activity) => TaskKind::Activity,
-        Ok(node::TaskKind::Admission) => TaskKind::Admission,
+        Ok(node::TaskKind::StartQueue) => TaskKind::StartQueue,
         _ => TaskKind::Workflow,
     }
 }

@@ -92,7 +92,7 @@ fn check_run(entity: &Entity, run: &Run) -> Result<(), String> {
 fn check_task(run: &Run) -> Result<(), String> {
     ensure(run.buffered.is_empty() || run.has_started_task(), "events are buffered without a started workflow task")?;
     let has_worker = run.has_started_task() || run.soft_start.is_some() || run.speculative.is_some();
-    ensure(!(run.awaits_admission() && has_worker), "run that waits for a limit has given a task to a worker")?;
+    ensure(!(run.waits_for_limit() && has_worker), "run that waits for a limit has given a task to a worker")?;
     let Some(task) = &run.head.workflow_task else {
         let task = run.speculative.is_some();
         ensure(!run.is_changing_version() || run.is_paused(), "version transition has no workflow task")?;

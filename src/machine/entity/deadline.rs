@@ -7,8 +7,8 @@
 
 use alloc::vec::Vec;
 
-use crate::admission;
 use crate::entity::{DueKind, Entity, Run, staging};
+use crate::start_queue;
 use crate::time::{UnixNanos, duration_nanos, nanos};
 use crate::workflow::{successor, time_skipping};
 
@@ -93,10 +93,10 @@ pub(crate) fn due(run: &Run, now: UnixNanos, limit: usize) -> Vec<(UnixNanos, Du
 /// The wait for a workflow limit does not count. Returns `None` during it, or if the run has no run timeout.
 pub(crate) fn run_expiration(run: &Run) -> Option<UnixNanos> {
     let timeout = duration_nanos(run.started.workflow_run_timeout.as_ref());
-    if timeout == 0 || run.awaits_admission() {
+    if timeout == 0 || run.waits_for_limit() {
         return None;
     }
-    let backoff = successor::first_backoff(run).saturating_add(admission::waited(run));
+    let backoff = successor::first_backoff(run).saturating_add(start_queue::waited(run));
     let at = run.start_time.saturating_add(backoff).saturating_add(timeout);
     Some(execution_expiration(run).map_or(at, |expiration| at.min(expiration)))
 }

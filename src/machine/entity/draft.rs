@@ -55,7 +55,7 @@ use crate::workflow::new_run::NewRun;
 use crate::workflow::update::UpdateStateChange;
 use crate::workflow::workflow_task::pages;
 use crate::workflow::{event, external_payloads, fold, routing, terminate};
-use crate::{Step, admission, budget, nexus, reply};
+use crate::{Step, budget, nexus, reply, start_queue};
 
 /// The working state of one step.
 pub(crate) struct Draft<'a> {
@@ -484,7 +484,7 @@ impl<'a> Draft<'a> {
         run.head.transitions = 1;
         run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
         run.head.task_id_base = self.last_task_id();
-        admission::enroll(self, &mut run, self.before.current());
+        start_queue::enroll(self, &mut run, self.before.current());
         if !request_id.is_empty() {
             let event_type = EventType::WorkflowExecutionStarted.into();
             run.head
@@ -508,7 +508,7 @@ impl<'a> Draft<'a> {
     /// Inserts a run rebuilt from another run's history and makes it current. The batches are written unchanged. The
     /// previous current run must already be closed, at the latest in this step.
     pub fn adopt_run(&mut self, mut run: Run, batches: Vec<Vec<HistoryEvent>>) {
-        admission::enroll(self, &mut run, self.before.current());
+        start_queue::enroll(self, &mut run, self.before.current());
         let record = self.record_mut();
         record.current_run_id.clone_from(&run.id);
         record.first_run_id.clone_from(&run.started.first_execution_run_id);
@@ -613,7 +613,7 @@ impl<'a> Draft<'a> {
             writing.deferred.finish(run);
             crate::stuck::update(run, old_status, callbacks);
             fold::activity::update_pause_info_if_changed(run);
-            admission::update_attribute(run);
+            start_queue::update_attribute(run);
             pages::drop_stale(run);
             routing::store_key_version(run);
             self.move_out_ids(&run_id);

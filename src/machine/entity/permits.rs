@@ -2,16 +2,16 @@
 //!
 //! # Contract
 //! An attempt has a row from its start until it ends or its run closes. A workflow has one from its
-//! admission until it closes. No operation frees a permit explicitly, so none can forget to, or do it twice.
+//! dequeuing until it closes. No operation frees a permit explicitly, so none can forget to, or do it twice.
 
 use alloc::vec::Vec;
 
 use bristlecone_proto::record;
 
 use crate::activity::is_started;
-use crate::admission;
 use crate::entity::Run;
 use crate::entity::row::Row;
+use crate::start_queue;
 
 /// Appends the row changes of a step that turned the run `before` into `now`.
 pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
@@ -19,8 +19,8 @@ pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
     if let Some(before) = before.filter(|_| !now.is_running()) {
         return free_all(before, rows);
     }
-    let own = admission::permit(now);
-    if before.and_then(admission::permit) != own {
+    let own = start_queue::permit(now);
+    if before.and_then(start_queue::permit) != own {
         rows.push(of_run(now, own));
     }
     for (id, activity_before, activity) in now.activities.changes() {
@@ -34,7 +34,7 @@ pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
 
 /// Appends the deletions of all of the run's permit rows.
 pub(crate) fn free_all(run: &Run, rows: &mut Vec<Row>) {
-    rows.extend(admission::permit(run).map(|_| of_run(run, None)));
+    rows.extend(start_queue::permit(run).map(|_| of_run(run, None)));
     for (id, _) in run.activities.iter().filter(|(_, activity)| of_activity(run, activity).is_some()) {
         rows.push(Row::Permit { run_id: run.id.clone(), scheduled_event_id: *id, permit: None });
     }

@@ -274,5 +274,5 @@ pub enum TaskKind {
     /// An activity task.
     Activity,
     /// The workflow task of a run that waits for a workflow limit.
-    Admission,
+    StartQueue,
 }

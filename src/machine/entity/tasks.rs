@@ -7,10 +7,10 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Priority;
 use prost_types::Timestamp;
 
-use crate::admission;
 use crate::context::Limits;
 use crate::entity::row::{Row, TaskKey, TaskKind};
 use crate::entity::{Entity, Run};
+use crate::start_queue;
 use crate::time::{nanos, timestamp};
 use crate::workflow::workflow_task;
 
@@ -27,8 +27,8 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
     }
     let task = run.head.workflow_task.as_ref().filter(|task| task.started_event_id == 0)?;
     let (mut key, task) = of_task(workflow_id, run, task);
-    if let Some(lane) = admission::lane(run) {
-        (key.kind, key.queue, key.version) = (TaskKind::Admission, admission::QUEUE.into(), lane);
+    if let Some(lane) = start_queue::lane(run) {
+        (key.kind, key.queue, key.version) = (TaskKind::StartQueue, start_queue::QUEUE.into(), lane);
     }
     Some((key, task))
 }
@@ -94,7 +94,7 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
 /// Returns the activity's backlog row, if an attempt is ready for dispatch and not blocked by a workflow pause, a
 /// version transition or a workflow limit.
 pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) -> Option<Offer> {
-    if !activity.offered || run.holds_back(activity) || run.is_changing_version() || run.awaits_admission() {
+    if !activity.offered || run.holds_back(activity) || run.is_changing_version() || run.waits_for_limit() {
         return None;
     }
     let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());

@@ -29,7 +29,7 @@ use crate::entity::draft::{Draft, normal_queue};
 use crate::time::timestamp;
 use crate::versioning::{legacy_string, of_override, parse_legacy, version_string};
 use crate::workflow::{routing, time_skipping};
-use crate::{Step, admission, reply, validate};
+use crate::{Step, reply, start_queue, validate};
 
 const TIME_SKIPPING_PATH: &str = "time_skipping_config";
 
@@ -111,7 +111,7 @@ pub(crate) fn apply(
         ..WorkflowExecutionOptionsUpdatedEventAttributes::default()
     };
     draft.add_ignorable(run_id, Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes));
-    admission::follow_priority(draft, run_id);
+    start_queue::follow_priority(draft, run_id);
     Ok((merged, true))
 }
 

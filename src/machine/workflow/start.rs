@@ -35,7 +35,7 @@ use crate::time::{duration, duration_nanos};
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::workflow_task::start as task_start;
 use crate::workflow::{event, options, routing, terminate};
-use crate::{Step, admission, payload, reply, versioning};
+use crate::{Step, payload, reply, start_queue, versioning};
 use policy::Decision;
 pub(crate) use request::checked;
 pub(crate) use response::{existing, newly_started};
@@ -85,7 +85,7 @@ pub(crate) fn create_run(
     let eager = request.request_eager_execution
         && backoff == 0
         && is_for_eager_worker(draft, &request)
-        && !admission::applies(draft, request.workflow_type.as_ref(), request.priority.as_ref());
+        && !start_queue::applies(draft, request.workflow_type.as_ref(), request.priority.as_ref());
     let new = new_run(draft, request, run_id.clone(), backoff, eager);
     draft.create_run(new);
     new_run::first_task(draft, &run_id);

@@ -5,7 +5,7 @@ use bristlecone_base::retry::is_transient;
 use bristlecone_engine::matching::LimitedQueue;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::deployments::NamespaceDeployments;
-use bristlecone_machine::admission;
+use bristlecone_machine::start_queue;
 use bristlecone_proto::admin::RecreateNamespaceRequest;
 use bristlecone_proto::admin::recreate_namespace_request::Change;
 use bristlecone_proto::node::{ChangeConcurrencyLimit, QueueKey, meta_call};
@@ -66,7 +66,7 @@ fn changes(view: &MetaView, id: &str) -> Vec<(String, Change)> {
                 ..ChangeConcurrencyLimit::default()
             })
         };
-        if name != admission::QUEUE {
+        if name != start_queue::QUEUE {
             changes.push((format!("the concurrency limit of {name:?}"), set("", record)));
         }
         for (workflow_type, limit) in &record.workflow_types {

@@ -8,14 +8,14 @@ use bristlecone_storage::planted;
 
 use crate::restore::describe_data;
 
-/// The outcome of a join request that did not admit this node.
+/// The outcome of a join request that did not accept this node.
 #[derive(Debug)]
 pub(super) enum Answer {
     /// The seed is in no cluster.
     Unjoined(Box<Unjoined>),
     /// No node could be reached, for the given reason.
     Silent(String),
-    /// The seed may be in a cluster, but gave this reason for not admitting the node.
+    /// The seed may be in a cluster, but gave this reason for not accepting the node.
     Other(String),
 }
 
@@ -93,7 +93,7 @@ impl Survey {
         }
         let is_excused = |entry: &Entry| planted!(SilenceMeansEmpty) && entry.is_silent();
         if self.entries().any(|entry| entry.unjoined().is_none() && !is_excused(entry)) {
-            return Err("no seed has admitted it, and not all have confirmed that they are in no cluster".to_string());
+            return Err("no seed has accepted it, and not all have confirmed that they are in no cluster".to_string());
         }
         // Compare lengths first, so that n10 follows n9.
         candidates.sort_by_cached_key(|node| (name_and_address(node).0.len(), name_of(node)));

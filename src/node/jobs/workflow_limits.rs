@@ -13,8 +13,8 @@ use bristlecone_engine::matching::{LimitedQueue, RUNNING_MAX};
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::routing::{NamespaceData, Result, Router, VisibilityClient};
-use bristlecone_machine::admission::{self, ALL_TYPES};
 use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::start_queue::{self, ALL_TYPES};
 use bristlecone_proto::entity::{CountWorkflow, EntityId};
 use bristlecone_proto::node::{ChangeConcurrencyLimit, meta_call};
 use bristlecone_proto::record::Visibility;
@@ -101,7 +101,7 @@ impl WorkflowCounting {
         }
         let (filter, after) = (open_runs(workflow_type)?, progress.after.clone());
         let page = self.visibility.list(namespace_id, &filter, PAGE_SIZE, after, call_deadline()).await?;
-        // More permits would take too much memory. Nothing is admitted while there are that many.
+        // More permits would take too much memory. No run is dequeued while there are that many.
         let continues = progress.permits < RUNNING_MAX && !planted!(EarlierRunsUncounted);
         if let Some(last) = page.rows.last().map(|row| row.sort_key.clone()).filter(|_| continues) {
             let runs: Vec<Visibility> = page.rows.into_iter().filter_map(|row| row.visibility).collect();
@@ -112,7 +112,7 @@ impl WorkflowCounting {
             return Ok(false);
         }
         let counted = ChangeConcurrencyLimit {
-            queue: Some(LimitedQueue::new(namespace_id, admission::QUEUE).key()),
+            queue: Some(LimitedQueue::new(namespace_id, start_queue::QUEUE).key()),
             workflow_type: workflow_type.clone(),
             counted_version: *version,
             ..ChangeConcurrencyLimit::default()

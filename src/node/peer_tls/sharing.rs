@@ -1,7 +1,7 @@
 //! Passes the built-in CA, including its key, from one member to another.
 //!
 //! # Contract
-//! - A node that is admitted to the cluster gets the current CA in the join response.
+//! - A node that joins the cluster gets the current CA in the join response.
 //! - Otherwise, a CA is given only to a present member, on a connection whose TLS key is the one that the member has
 //!   registered. That is judged after a read barrier.
 //! - The exception is a plaintext cluster that turns TLS on. It has no quorum until its members share a CA, and none of
@@ -100,7 +100,7 @@ pub(super) fn must_create(keyring: &Keyring, view: &MetaView) -> bool {
     keyring.is_converted && is_lowest && !exists
 }
 
-/// Adds the CA to the `response` to a join request, if it admits the caller.
+/// Adds the CA to the `response` to a join request, if it accepts the caller.
 async fn serve_join(
     shared: &Shared,
     from: &PeerIdentity,
@@ -111,7 +111,7 @@ async fn serve_join(
         Some(response::Kind::Join(reply)) if reply.refused.is_empty() => reply,
         other => return other.ok_or_else(|| unavailable("the response is empty")),
     };
-    // A cluster's first members are admitted from the local view, which after a crash may be from before a removal.
+    // A cluster's first members are accepted from the local view, which after a crash may be from before a removal.
     if keyring.has_rotated {
         confirm_member(shared, from, reply.member.as_ref().map_or(0, |member| member.node_id)).await?;
     }

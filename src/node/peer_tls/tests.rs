@@ -68,7 +68,7 @@ impl World {
         self.change(Kind::CreateToken(token.clone())).map(|()| token)
     }
 
-    /// Returns whether the metadata would admit a node with `token`.
+    /// Returns whether the metadata would accept a node with `token`.
     fn check_join(&self, token: &JoinToken) -> Result<(), i32> {
         let member = Some(Member { internal_address: "new:1".into(), ..Member::default() });
         let join = AllocateNode { member, request_key: "key".into(), token_id: token.id.clone() };

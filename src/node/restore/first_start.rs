@@ -119,11 +119,11 @@ pub fn check_join(joining: Option<&Restore>, cluster: &Cluster) -> Result<(), St
     ))
 }
 
-/// Checks the cluster that has admitted this node.
+/// Checks the cluster that has accepted this node.
 ///
 /// # Errors
 /// The node would misuse its rows, or lacks those that it needs as a first member.
-pub fn check_admission(
+pub fn check_joined_cluster(
     restored: Option<&RestoredData>,
     cluster: &Cluster,
     is_first_member: bool,

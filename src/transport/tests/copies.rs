@@ -1,4 +1,4 @@
-//! Nodes with a log: restarts are admitted, and copies of their disks are not.
+//! Nodes with a log: restarts are accepted, and copies of their disks are not.
 
 use std::path::PathBuf;
 
@@ -157,7 +157,7 @@ async fn a_node_that_has_only_seen_the_copy_is_cut_off_from_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn starting_node_waits_for_the_original_before_admitting_a_moved_peer() {
+async fn starting_node_waits_for_the_original_before_accepting_a_moved_peer() {
     let model = Model::new(3);
     let (mut disk, mut other_disk) = (Disk::new(1), Disk::new(2));
     let (one, two) = (disk.start(&model, "n1").await, other_disk.start(&model, "n2").await);

@@ -1,4 +1,4 @@
-//! Which peers the handshake admits, and the errors that the others receive.
+//! Which peers the handshake accepts, and the errors that the others receive.
 
 use super::*;
 

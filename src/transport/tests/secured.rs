@@ -1,4 +1,4 @@
-//! Connections with TLS: who is admitted, what a token allows, and that the transport's limits still hold.
+//! Connections with TLS: who is accepted, what a token allows, and that the transport's limits still hold.
 
 use std::collections::BTreeMap;
 

@@ -86,7 +86,7 @@ fn expected_rows(store: &ModelStore, slot: Slot, id: &EntityId) -> anyhow::Resul
 /// Returns the scheduled event ids of the tasks that are not recorded as started.
 fn waiting_tasks(run: &Run) -> impl Iterator<Item = i64> {
     let workflow = run.head.workflow_task.iter().filter(|task| run.is_running() && task.started_event_id == 0);
-    let is_held = run.is_changing_version() || run.awaits_admission();
+    let is_held = run.is_changing_version() || run.waits_for_limit();
     let activities = run.activities.iter().filter(move |(_, activity)| activity.offered && !is_held);
     workflow.map(|task| task.scheduled_event_id).chain(activities.map(|(event, _)| *event))
 }

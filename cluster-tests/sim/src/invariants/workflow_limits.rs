@@ -1,7 +1,7 @@
 //! No more workflows run than their limit allows, and no permit leaks.
 //!
 //! A run counts as running once its history has a started workflow task, so the check relies neither on the permit rows
-//! nor on the run's own admission. Children may use the permits of their parents, so only top-level runs are checked.
+//! nor on the run's own start queue state. Children may use the permits of their parents, so only top-level runs are checked.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -53,16 +53,13 @@ pub async fn watch(world: Arc<World>, max: usize) {
     }
 }
 
-/// Checks that the broker of a healed cluster counts exactly the admitted runs, and then removes the limit.
+/// Checks that the broker of a healed cluster counts exactly the runs that do not wait, and then removes the limit.
 pub async fn finish(world: &World) {
     retry(world, async |node| {
         let status = status(world, node).await?;
-        let admitted = open_runs(world).iter().filter(|run| !run.awaits_admission()).count() as u64;
+        let running = open_runs(world).iter().filter(|run| !run.waits_for_limit()).count() as u64;
         let is_counted = status.throttle() != Throttle::Counting && status.uncounted_shards.is_empty();
-        ensure!(
-            is_counted && status.running == admitted,
-            "{admitted} runs are admitted, but the broker has {status:?}"
-        );
+        ensure!(is_counted && status.running == running, "{running} runs do not wait, but the broker has {status:?}");
         Ok(())
     })
     .await;

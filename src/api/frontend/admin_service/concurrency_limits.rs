@@ -11,7 +11,7 @@ use bristlecone_engine::matching::{self, RUNNING_MAX};
 use bristlecone_engine::metadata::concurrency::KEY_LIMITS_MAX;
 use bristlecone_engine::routing::NamespaceData;
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
-use bristlecone_machine::{Limits, admission, reply};
+use bristlecone_machine::{Limits, reply, start_queue};
 use bristlecone_proto::admin::{
     DescribeConcurrencyLimitRequest, DescribeConcurrencyLimitResponse, LimitedQueue, ListConcurrencyLimitsRequest,
     ListConcurrencyLimitsResponse, SetConcurrencyLimitRequest, SetConcurrencyLimitResponse,
@@ -118,7 +118,7 @@ pub(crate) async fn list_concurrency_limits(
     let key = |name: &str| matching::LimitedQueue::new(&id, name).key();
     let of_queues = DescribeLimits { queues: page.queues.into_iter().map(key).collect(), ..DescribeLimits::default() };
     let of_workflows = DescribeLimits {
-        queues: vec![key(admission::QUEUE)],
+        queues: vec![key(start_queue::QUEUE)],
         workflow_types: page.workflow_types.into_iter().map(str::to_owned).collect(),
         ..DescribeLimits::default()
     };
@@ -133,7 +133,7 @@ async fn commit(
     deadline: Instant,
 ) -> Result<Option<ConcurrencyLimit>> {
     let namespace_id = queue.namespace_id.clone();
-    let workflow_type = (queue.name == admission::QUEUE).then(|| change.workflow_type.clone());
+    let workflow_type = (queue.name == start_queue::QUEUE).then(|| change.workflow_type.clone());
     let change = meta_call::Kind::ChangeConcurrencyLimit(ChangeConcurrencyLimit { queue: Some(queue), ..change });
     let limit = admin.meta.call(change, deadline).await?.concurrency_limit;
     enforce_concurrency_limits(&admin.namespace_data, &namespace_id, deadline).await?;
@@ -171,7 +171,7 @@ async fn describe(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueu
     described.collect()
 }
 
-/// Describes those of the requested workflow types that have a limit. The request has one admission queue.
+/// Describes those of the requested workflow types that have a limit. The request has one start queue.
 async fn describe_workflows(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueue> {
     let view = admin.meta.view();
     let limits = request.queues.first().and_then(|queue| view.concurrency_limits().of_queue(queue));
@@ -191,7 +191,7 @@ async fn describe_workflows(admin: &Admin, mut request: DescribeLimits) -> Vec<L
     described.collect()
 }
 
-/// Returns the key of the task queue `name`, or of the namespace's admission queue if there is a workflow type.
+/// Returns the key of the task queue `name`, or of the namespace's start queue if there is a workflow type.
 fn queue_key(frontend: &Frontend, namespace: &str, name: String, workflow_type: Option<&str>) -> Result<QueueKey> {
     if let Some(workflow_type) = workflow_type {
         let max = Limits::default().id_bytes_max;
@@ -199,7 +199,7 @@ fn queue_key(frontend: &Frontend, namespace: &str, name: String, workflow_type: 
             let text = format!("name either a task queue, or a workflow type of at most {max} bytes");
             return Err(reply::invalid_argument(text));
         }
-        return Ok(matching::LimitedQueue::new(&frontend.namespace(namespace)?.record.id, admission::QUEUE).key());
+        return Ok(matching::LimitedQueue::new(&frontend.namespace(namespace)?.record.id, start_queue::QUEUE).key());
     }
     let name = check::task_queue(Some(&TaskQueue { name, ..TaskQueue::default() }), &Limits::default())?.name;
     if name == INTERNAL_TASK_QUEUE {

@@ -47,7 +47,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("workflow_limit_running", "Runs that count towards a workflow limit.").by(WORKFLOWS),
     gauge("workflow_limit_waiting", "Runs that wait for a workflow limit.").by(WORKFLOWS),
     gauge("workflow_limit_keys_reached", "Fairness keys that are at their workflow limit.").by(WORKFLOWS),
-    gauge("workflow_limit_counting", "1 while no run is admitted because runs are being counted.").by(WORKFLOWS),
+    gauge("workflow_limit_counting", "1 while no run may begin because runs are being counted.").by(WORKFLOWS),
     counter("worker_deployment_polls_rejected", "Polls that could not register their task queue.")
         .by(&["reason"])
         .zeroed(&[&["limit", "unavailable"]]),

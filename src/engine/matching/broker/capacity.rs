@@ -89,8 +89,8 @@ impl Brokers {
     /// Returns the queue for modification, creating it if needed. Returns `None` if there is no capacity for it.
     pub(super) fn queue(&mut self, key: &QueueKey, now: Instant) -> Option<&mut Queue> {
         if !self.queues.contains_key(key) {
-            // No poll would make room for an admission queue.
-            if !self.has_capacity(&key.namespace_id) && key.kind() != TaskKind::Admission {
+            // No poll would make room for a start queue.
+            if !self.has_capacity(&key.namespace_id) && key.kind() != TaskKind::StartQueue {
                 return None;
             }
             let mut queue = Queue::new(now);
@@ -152,7 +152,7 @@ impl Brokers {
             // This is less than what an eviction leaves.
             && share.bytes() > share.limit() / 3 * 2
             && !self.queues.contains_key(key)
-            && key.kind() != TaskKind::Admission
+            && key.kind() != TaskKind::StartQueue
     }
 
     /// Removes a queue for lack of memory.

@@ -1,10 +1,10 @@
-//! The workflow limits of a namespace. They share one record, the concurrency limit of its admission queue.
+//! The workflow limits of a namespace. They share one record, the concurrency limit of its start queue.
 //!
 //! # Contract
 //! A limit that applies to more runs than before is *counting* until a job has visited the open runs. The record then
-//! gets a new generation, so that its broker has the shards report their permits again before it admits a run.
+//! gets a new generation, so that its broker has the shards report their permits again before it dequeues a run.
 
-use bristlecone_machine::{admission, reply};
+use bristlecone_machine::{reply, start_queue};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::ChangeConcurrencyLimit;
 use bristlecone_proto::record::ConcurrencyLimit;
@@ -36,7 +36,7 @@ pub(super) fn change(
     {
         (limit.is_counting, record.generation) = (false, next);
     }
-    let row = row(namespace_id, admission::QUEUE);
+    let row = row(namespace_id, start_queue::QUEUE);
     if record.workflow_types.is_empty() {
         if known.is_some() {
             rows.delete(&row.encode(META_SLOT));

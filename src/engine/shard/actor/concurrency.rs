@@ -15,7 +15,7 @@ use crate::shard::permits::{Permits, owner_key};
 impl Actor {
     /// Returns whether concurrency limits allow a claim to proceed. If its ticket is valid, adds a permit to `input`.
     pub(super) fn admit_claim(&mut self, key: &EntityKey, claim: &Claim, input: &mut Input) -> bool {
-        if !matches!(input.kind, Some(input::Kind::StartActivity(_) | input::Kind::AdmitWorkflow(_))) {
+        if !matches!(input.kind, Some(input::Kind::StartActivity(_) | input::Kind::DequeueWorkflow(_))) {
             return true;
         }
         let limit = self.ctx.meta.borrow().concurrency_limits().of_queue(&claim.queue).cloned();

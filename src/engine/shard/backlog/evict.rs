@@ -226,9 +226,9 @@ impl Queue {
 }
 
 /// Returns whether no poll would trigger the queue's reload. The server's own workers poll their queue only after an
-/// offer, and nobody polls an admission queue.
+/// offer, and nobody polls a start queue.
 pub(super) fn is_never_evicted(key: &QueueKey) -> bool {
-    key.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE || key.kind() == TaskKind::Admission
+    key.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE || key.kind() == TaskKind::StartQueue
 }
 
 /// Returns the size of a queue without its levels. The key counts twice, because a round holds a copy.

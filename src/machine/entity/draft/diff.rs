@@ -227,7 +227,7 @@ impl Draft<'_> {
         let workflow_id = &self.entity.id.encoded_id;
         let task = |run: &Run| tasks::of_workflow(workflow_id, run);
         tasks::change(before.and_then(task), task(now), rows);
-        let holds = |run: &Run| (run.is_changing_version(), run.awaits_admission());
+        let holds = |run: &Run| (run.is_changing_version(), run.waits_for_limit());
         if let Some(before) = before
             && (before.key_version(), holds(before)) != (now.key_version(), holds(now))
         {

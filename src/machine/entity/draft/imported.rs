@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use super::Draft;
 use crate::entity::Run;
 use crate::workflow::{fold, rebuild, routing};
-use crate::{Step, admission, budget, stuck};
+use crate::{Step, budget, start_queue, stuck};
 
 impl Draft<'_> {
     /// Folds a batch that continues the run's history, and appends it unchanged. `accept` sees each event first.
@@ -53,7 +53,7 @@ impl Draft<'_> {
     pub fn finish_import(mut self, run_id: &str, reply: Reply) -> Step {
         self.end_batch(run_id);
         self.finish_folding(run_id);
-        admission::enroll_imported(&mut self, run_id);
+        start_queue::enroll_imported(&mut self, run_id);
         let callbacks = stuck::of_callbacks(&self.entity.due_callbacks, run_id);
         let run = self.run_mut(run_id);
         run.head.stuck = stuck::of_run(run, callbacks);

@@ -32,7 +32,7 @@ impl Draft<'_> {
         if run.admitted.is_empty() || !run.is_running() || run.is_paused() || run.pending_task().is_some() {
             return;
         }
-        if run.head.next_workflow_task_attempt > 1 || !run.buffered.is_empty() || run.awaits_admission() {
+        if run.head.next_workflow_task_attempt > 1 || !run.buffered.is_empty() || run.waits_for_limit() {
             self.begin_transition(run_id);
             self.schedule_workflow_task(run_id);
         } else {

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use super::Draft;
 use crate::entity::usage;
 use crate::workflow::{fold, rebuild};
-use crate::{Step, admission, budget, reply};
+use crate::{Step, budget, reply, start_queue};
 
 impl Draft<'_> {
     /// Returns the progress of the staged run, if there is one.
@@ -101,7 +101,7 @@ impl Draft<'_> {
         let Some(staging) = self.record_mut().staging.take() else { return };
         let mut run = self.run(&staging.run_id).clone();
         run.head.is_staged = false;
-        admission::enroll(self, &mut run, self.before.current());
+        start_queue::enroll(self, &mut run, self.before.current());
         let first_run_id = run.started.first_execution_run_id.clone();
         self.entity.runs.insert(run.id.clone(), Arc::new(run));
         let record = self.record_mut();

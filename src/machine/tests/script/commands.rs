@@ -50,7 +50,7 @@
 //!
 //! # Workflow limits
 //! - `workflow-limit [type=Type] [key=acme] [unset]`: limits a type or all types, for one fairness key or for all.
-//! - `admit`: claims the run's task in the admission queue. `count run=r1`: applies the limits to an earlier run.
+//! - `dequeue`: claims the run's task in the start queue. `count run=r1`: applies the limits to an earlier run.
 //!
 //! # Deployment versions
 //! See `versions.rs`.
@@ -84,9 +84,9 @@ use std::collections::BTreeMap;
 use bristlecone_machine::context::QueueLevels;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_proto::entity::{
-    ActivityStarted, AdmitWorkflow, Archived, CountWorkflow, DropReceipt, Input, Origin, OutboxReply, PersistTaskStart,
-    Poll, PurgeEntity, PurgeRun, StartActivity, StartWorkflowTask, StickyUnavailable, UndoActivityStart,
-    UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
+    ActivityStarted, Archived, CountWorkflow, DequeueWorkflow, DropReceipt, Input, Origin, OutboxReply,
+    PersistTaskStart, Poll, PurgeEntity, PurgeRun, StartActivity, StartWorkflowTask, StickyUnavailable,
+    UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
 };
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, Principal, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
@@ -221,11 +221,12 @@ impl Commands {
             "callback-attempted" => self.callback_attempted(line),
             "purge-entity" => input::Kind::PurgeEntity(PurgeEntity {}),
             "take" => self.take(line),
-            "admit" => {
+            "dequeue" => {
                 let tasks = self.shell.offered(&entity_of(line));
-                let (key, task) = tasks.iter().find(|(key, _)| key.kind == TaskKind::Admission).expect("a waiting run");
+                let (key, task) =
+                    tasks.iter().find(|(key, _)| key.kind == TaskKind::StartQueue).expect("a waiting run");
                 let (run_id, scheduled_event_id) = (key.run_id.clone(), key.scheduled_event_id);
-                input::Kind::AdmitWorkflow(AdmitWorkflow { run_id, scheduled_event_id, stamp: task.stamp })
+                input::Kind::DequeueWorkflow(DequeueWorkflow { run_id, scheduled_event_id, stamp: task.stamp })
             }
             "count" => input::Kind::CountWorkflow(CountWorkflow { run_id: self.names.id(&line.or("run", "")) }),
             "undo" => {

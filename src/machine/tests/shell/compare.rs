@@ -57,7 +57,7 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
     assert!(batches.iter().flatten().is_sorted_by(|a, b| a.task_id < b.task_id), "task ids of {}", run.id);
     let buffered: Vec<HistoryEvent> = run.buffered.iter().map(|(_, event)| event.clone()).collect();
     let replayed = rebuild(&run.id, batches, &buffered, limits).expect("history begins with a first event");
-    let is_limited = run.head.admission.is_some();
+    let is_limited = run.head.start_queue.is_some();
     assert_eq!(replayable_head(run, is_limited), replayable_head(&replayed, is_limited), "head of {}", run.id);
     assert_eq!(replayable_fields(run), replayable_fields(&replayed), "fields");
     // A reset offers pending activities again, which changes their first scheduled time.
@@ -81,7 +81,7 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
     let operations =
         |run: &Run| run.nexus_operations.iter().map(|(_, op)| replayable_operation(op)).collect::<Vec<_>>();
     assert_eq!(operations(run), operations(&replayed), "Nexus operations");
-    // If an update was admitted by a reset and later rejected, history records only its admission.
+    // If an update was admitted by a reset and later rejected, history has only its admitted event.
     let accepted = |run: &Run| {
         let accepted = run.updates.iter().filter(|(_, update)| update.accepted_event_id != 0);
         accepted.map(|(id, update)| (id.clone(), update.clone())).collect::<Vec<_>>()
@@ -121,7 +121,7 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         awaits_parent: false,
         // An imported child gets its first task from a deadline that has passed.
         first_task_backoff_until: run.head.first_task_backoff_until.filter(|at| nanos(at) > run.start_time),
-        admission: None,
+        start_queue: None,
         depth: 0,
         is_parent: false,
         state_bytes: 0,
@@ -141,7 +141,7 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
     head.request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionOptionsUpdated as i32);
     // The events of a retried workflow task are written only when it completes.
     head.workflow_task = head.workflow_task.filter(|task| task.attempt == 1).map(|task| record::WorkflowTask {
-        // An admission moves it.
+        // Leaving the start queue moves it.
         scheduled_time: task.scheduled_time.filter(|_| !is_limited),
         original_scheduled_time: None,
         queue: None,
@@ -158,7 +158,7 @@ fn replayable_fields(run: &Run) -> record::Fields {
     if let Some(attributes) = &mut fields.search_attributes {
         attributes.indexed_fields.remove("TemporalReportedProblems");
         attributes.indexed_fields.remove("TemporalPauseInfo");
-        attributes.indexed_fields.remove(bristlecone_machine::admission::WAITS_ATTRIBUTE);
+        attributes.indexed_fields.remove(bristlecone_machine::start_queue::WAITS_ATTRIBUTE);
     }
     fields.search_attributes = fields.search_attributes.filter(|attributes| !attributes.indexed_fields.is_empty());
     fields

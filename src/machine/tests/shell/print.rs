@@ -234,8 +234,8 @@ fn row_lines(row: &Row) -> Vec<String> {
             let kind = match key.kind {
                 TaskKind::Workflow => "workflow",
                 TaskKind::Activity => "activity",
-                TaskKind::Admission => {
-                    return vec![format!("{}admission in lane {}", sign(task.is_some()), key.version)];
+                TaskKind::StartQueue => {
+                    return vec![format!("{}start queue task in lane {}", sign(task.is_some()), key.version)];
                 }
             };
             let attempt = task.as_ref().map(|task| format!(" attempt {}", task.attempt)).unwrap_or_default();

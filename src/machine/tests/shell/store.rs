@@ -156,17 +156,17 @@ impl Store {
                 |task: &&record::WorkflowTask| task.started_event_id == 0 && run.is_running() && !run.is_paused();
             let task = run.head.workflow_task.as_ref().filter(waits);
             assert_eq!(
-                offered(if run.awaits_admission() { TaskKind::Admission } else { TaskKind::Workflow })
+                offered(if run.waits_for_limit() { TaskKind::StartQueue } else { TaskKind::Workflow })
                     .collect::<Vec<_>>(),
                 task.map(|task| task.scheduled_event_id).into_iter().collect::<Vec<_>>()
             );
-            let is_held = run.is_changing_version() || run.awaits_admission();
+            let is_held = run.is_changing_version() || run.waits_for_limit();
             let is_offered = |it: &record::Activity| it.offered && !run.holds_back(it) && !is_held;
             let activities: BTreeSet<i64> =
                 run.activities.iter().filter(|(_, it)| is_offered(it)).map(|(id, _)| *id).collect();
             assert_eq!(offered(TaskKind::Activity).collect::<BTreeSet<_>>(), activities);
             let holds = |it: &record::Activity| run.is_running() && it.started_time.is_some() && it.permit.is_some();
-            let own = run.head.admission.iter().filter(|it| it.has_permit && run.is_running()).map(|_| &0);
+            let own = run.head.start_queue.iter().filter(|it| it.has_permit && run.is_running()).map(|_| &0);
             let holders = own.chain(run.activities.iter().filter(|(_, it)| holds(it)).map(|(id, _)| id));
             assert!(self.permits.iter().filter(|(id, _)| *id == run.id).map(|(_, id)| id).eq(holders), "wrong permits");
         }

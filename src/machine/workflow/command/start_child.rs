@@ -23,7 +23,7 @@ use crate::entity::{ids, tasks};
 use crate::schedule::cron;
 use crate::workflow::routing::inherit;
 use crate::workflow::{new_run, options, time_skipping};
-use crate::{admission, validate};
+use crate::{start_queue, validate};
 
 const CAUSE: Cause = Cause::BadStartChildExecutionAttributes;
 
@@ -61,7 +61,7 @@ pub(crate) fn send(
     initiated: StartChildWorkflowExecutionInitiatedEventAttributes,
     user_metadata: Option<UserMetadata>,
 ) {
-    let depth = admission::add_child(draft, run_id);
+    let depth = start_queue::add_child(draft, run_id);
     let run = draft.run(run_id);
     let itself = WorkflowExecution { workflow_id: draft.id().encoded_id.clone(), run_id: run_id.into() };
     let target = EntityId {

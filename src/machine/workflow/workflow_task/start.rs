@@ -89,7 +89,7 @@ fn claimed_task<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&
         return Err(reply::workflow_completed());
     }
     let task = run.pending_task().filter(|task| task.scheduled_event_id == input.scheduled_event_id);
-    let task = task.filter(|_| !run.awaits_admission()).ok_or_else(reply::workflow_task_not_found)?;
+    let task = task.filter(|_| !run.waits_for_limit()).ok_or_else(reply::workflow_task_not_found)?;
     if input.stamp != run.head.workflow_task_stamp || input.attempt != task.attempt {
         return Err(reply::not_found("Workflow task stamp mismatch"));
     }

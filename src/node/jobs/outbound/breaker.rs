@@ -1,7 +1,7 @@
 //! The circuit breaker of one destination, with the rules of Temporal's (`common/circuitbreaker`).
 //!
 //! # Contract
-//! | State | Admits | Changes to |
+//! | State | Allows | Changes to |
 //! |---|---|---|
 //! | closed | every call | open, after [`FAILURES_TO_OPEN`] consecutive failures |
 //! | open | nothing | half-open, after the timeout |
@@ -37,16 +37,16 @@ enum State {
         until: Instant,
     },
     HalfOpen {
-        admitted: u32,
+        allowed: u32,
         succeeded: u32,
     },
 }
 
-/// The state in which a call was admitted.
+/// The state in which a call was allowed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ticket(u64);
 
-/// Why a breaker admits no call.
+/// Why a breaker allows no call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Blocked {
     Until(Instant),
@@ -62,24 +62,24 @@ pub(super) enum Change {
 }
 
 impl Breaker {
-    /// Admits one call. Pass the ticket to [`Breaker::record`] or [`Breaker::cancel`].
-    pub fn admit(&mut self, settings: &BreakerSettings, now: Instant) -> Result<Ticket, Blocked> {
+    /// Allows one call. Pass the ticket to [`Breaker::record`] or [`Breaker::cancel`].
+    pub fn allow(&mut self, settings: &BreakerSettings, now: Instant) -> Result<Ticket, Blocked> {
         match &mut self.state {
             State::Healthy | State::Failing { .. } => {}
             State::Open { until } if *until > now => return Err(Blocked::Until(*until)),
-            State::Open { .. } => self.enter(State::HalfOpen { admitted: 1, succeeded: 0 }),
-            State::HalfOpen { admitted, .. } if *admitted >= settings.trials => return Err(Blocked::ByTrials),
-            State::HalfOpen { admitted, .. } => *admitted += 1,
+            State::Open { .. } => self.enter(State::HalfOpen { allowed: 1, succeeded: 0 }),
+            State::HalfOpen { allowed, .. } if *allowed >= settings.trials => return Err(Blocked::ByTrials),
+            State::HalfOpen { allowed, .. } => *allowed += 1,
         }
         Ok(Ticket(self.generation))
     }
 
-    /// Takes back the admission of a call that has no outcome.
+    /// Returns the ticket of a call that has no outcome.
     pub fn cancel(&mut self, ticket: Ticket) {
-        if let State::HalfOpen { admitted, .. } = &mut self.state
+        if let State::HalfOpen { allowed, .. } = &mut self.state
             && ticket.0 == self.generation
         {
-            *admitted = admitted.saturating_sub(1);
+            *allowed = allowed.saturating_sub(1);
         }
     }
 
@@ -93,8 +93,8 @@ impl Breaker {
         let is_recent = |since: Instant| interval.is_zero() || now.duration_since(since) < interval;
         self.state = match (self.state, failed) {
             (State::Open { .. }, _) => return None,
-            (State::HalfOpen { admitted, succeeded }, false) if succeeded + 1 < settings.trials => {
-                State::HalfOpen { admitted, succeeded: succeeded + 1 }
+            (State::HalfOpen { allowed, succeeded }, false) if succeeded + 1 < settings.trials => {
+                State::HalfOpen { allowed, succeeded: succeeded + 1 }
             }
             (State::HalfOpen { .. }, false) => {
                 self.enter(State::Healthy);
@@ -135,23 +135,23 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     fn call(breaker: &mut Breaker, failed: bool, settings: &BreakerSettings, now: Instant) -> Option<Change> {
-        let ticket = breaker.admit(settings, now).expect("the call is admitted");
+        let ticket = breaker.allow(settings, now).expect("the call is allowed");
         breaker.record(ticket, failed, settings, now)
     }
 
     #[test]
     fn opens_after_six_consecutive_failures_and_closes_after_a_trial() {
         let (mut breaker, settings, now) = (Breaker::default(), BreakerSettings::default(), Instant::now());
-        let late = breaker.admit(&settings, now).expect("closed");
+        let late = breaker.allow(&settings, now).expect("closed");
         for failed in [[true; 5].as_slice(), &[false], &[true; 5]].concat() {
             assert_eq!(call(&mut breaker, failed, &settings, now), None);
         }
         let until = now + MINUTE;
         assert_eq!(call(&mut breaker, true, &settings, now), Some(Change::Opened { until }));
-        assert_eq!(breaker.admit(&settings, now).err(), Some(Blocked::Until(until)));
+        assert_eq!(breaker.allow(&settings, now).err(), Some(Blocked::Until(until)));
 
-        let unused = breaker.admit(&settings, until).expect("a trial");
-        assert_eq!(breaker.admit(&settings, until).err(), Some(Blocked::ByTrials));
+        let unused = breaker.allow(&settings, until).expect("a trial");
+        assert_eq!(breaker.allow(&settings, until).err(), Some(Blocked::ByTrials));
         assert_eq!(breaker.record(late, false, &settings, until), None);
         breaker.cancel(unused);
         assert_eq!(call(&mut breaker, true, &settings, until), Some(Change::Opened { until: until + MINUTE }));

@@ -121,7 +121,7 @@ impl Limiter {
         if let Some(time) = allowed_at.filter(|time| *time > now && !spacing.is_zero()) {
             return Err(Denied::Until(time));
         }
-        let ticket = (!bypasses_breaker).then(|| usage.breaker.admit(&settings.breaker, now)).transpose();
+        let ticket = (!bypasses_breaker).then(|| usage.breaker.allow(&settings.breaker, now)).transpose();
         let ticket = ticket.map_err(|blocked| match blocked {
             Blocked::Until(time) => Denied::Until(time),
             Blocked::ByTrials => Denied::Full,

@@ -3,7 +3,7 @@
 //! # Contract
 //! The actor reports each call row right after its batch is applied ([`bristlecone_engine::shard::DueCalls`]), so
 //! nothing polls. Each epoch has one *scheduler*. It gives the destinations turns, and in each turn starts as many due
-//! calls as the node's limiter admits. The scheduler waits only for the disk, so a slow destination delays no other.
+//! calls as the node's limiter allows. The scheduler waits only for the disk, so a slow destination delays no other.
 //!
 //! | Step of an attempt | If the leader fails after it |
 //! | --- | --- |

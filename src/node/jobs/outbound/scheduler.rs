@@ -107,7 +107,7 @@ async fn search_slot(epoch: &Epoch, slot: Slot) -> Result<(), Error> {
 }
 
 impl Scheduler {
-    /// Starts as many of a destination's due calls as the limiter admits.
+    /// Starts as many of a destination's due calls as the limiter allows.
     async fn take_turn(&mut self, destination: Destination, floors: Floors) {
         let epoch = Arc::clone(&self.epoch);
         let (ctx, now) = (&epoch.services.ctx, epoch.calls.now());

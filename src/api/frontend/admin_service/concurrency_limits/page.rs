@@ -1,7 +1,7 @@
 //! Selects a page of a namespace's limits: first those of workflow types, then those of task queues, each by name.
 
 use bristlecone_engine::metadata::concurrency::ConcurrencyLimits;
-use bristlecone_machine::admission;
+use bristlecone_machine::start_queue;
 use bristlecone_proto::record::ConcurrencyLimit;
 
 use crate::frontend::{Result, errors};
@@ -33,7 +33,7 @@ impl<'a> Page<'a> {
     /// `INVALID_ARGUMENT` if no page has returned such a token.
     pub fn after(limits: &'a ConcurrencyLimits, namespace_id: &str, token: &[u8]) -> Result<Self> {
         let types = limits.of_workflows(namespace_id).into_iter().flat_map(|record| &record.workflow_types);
-        let queues = limits.of_namespace(namespace_id).filter(|(name, _)| *name != admission::QUEUE);
+        let queues = limits.of_namespace(namespace_id).filter(|(name, _)| *name != start_queue::QUEUE);
         let types = types.map(|(name, limit)| (WORKFLOW_TYPE, name.as_str(), limit));
         Self::select(types.chain(queues.map(|(name, limit)| (TASK_QUEUE, name.as_str(), &**limit))), token)
     }

@@ -51,7 +51,7 @@ impl Actor {
                 self.backlog.on_dispatched(&claim.queue);
                 (Outcome::Started, Some(Delivery::Activity(started)))
             }
-            Some(ReplyKind::Done(_)) if claim.queue.kind() == node::TaskKind::Admission => {
+            Some(ReplyKind::Done(_)) if claim.queue.kind() == node::TaskKind::StartQueue => {
                 self.backlog.on_dispatched(&claim.queue);
                 (Outcome::Started, None)
             }

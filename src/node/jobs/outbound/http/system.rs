@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! Each combination of origin, policy and CA file has its own client, whose resolver applies the policy. A pooled
-//! connection is therefore reused only under the policy that admitted it. The number of clients, and so of idle
+//! connection is therefore reused only under the policy that allowed it. The number of clients, and so of idle
 //! connections, is limited. A name has one lookup at a time, so a DNS server that hangs holds few threads.
 
 use std::collections::VecDeque;

@@ -7,7 +7,7 @@ import { timeMs } from '../../lib/format.js';
 import { decodeLabels } from '../../lib/payloads.js';
 import { href } from '../../lib/router.js';
 import { poll } from '../../lib/ui.js';
-import { waitsForLimit } from './admission.js';
+import { waitsForLimit } from './start_queue.js';
 import { lacksPoller, queueKey } from './dispatch.js';
 import { CLOSING, attributesOf } from './events.js';
 import { History, isFinal, quarantineOf } from './history.js';

@@ -1,7 +1,7 @@
 // Says what a run is waiting for. Pure: it sees only the server's responses and the time.
 
 import { durationMs, enumName, formatDuration, timeMs } from '../../lib/format.js';
-import { explainAdmission, waitsForLimit } from './admission.js';
+import { explainStartQueue, waitsForLimit } from './start_queue.js';
 import { explainDispatch } from './dispatch.js';
 import { failureText } from './events.js';
 import { at, name, say } from './phrase.js';
@@ -128,7 +128,7 @@ function openReasons(facts) {
     const text = say`The workflow is paused${byWhom(extended?.pauseInfo)}.`;
     return [{ kind: 'paused', text }];
   }
-  if (waitsForLimit(description)) return [explainAdmission(facts)];
+  if (waitsForLimit(description)) return [explainStartQueue(facts)];
   const reasons = [
     ...startDelay(facts),
     ...pendingTask(facts),

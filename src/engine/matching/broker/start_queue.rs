@@ -1,13 +1,13 @@
-//! Matches the runs in a namespace's admission queue with permits. No poll is involved.
+//! Matches the runs in a namespace's start queue with permits. No poll is involved.
 //!
 //! # Contract
 //! Each lane has a pool, within which priorities and fairness keys work as in a task queue. Among the lanes, the one
-//! with the most urgent run that may begin goes first. If the namespace has no limit any more, all runs are admitted.
+//! with the most urgent run that may begin goes first. If the namespace has no limit any more, all runs are dequeued.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use bristlecone_machine::admission::{ALL_TYPES, Lane};
+use bristlecone_machine::start_queue::{ALL_TYPES, Lane};
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::{DescribeLimits, KeyStatus, LimitStatus, QueueKey, Throttle};
 use parking_lot::Mutex;
@@ -19,18 +19,23 @@ use crate::matching::fair::Next;
 use crate::matching::holders::class_of_ticket;
 use crate::matching::limiter::Limiter;
 
-/// Most claims of one admission queue that are in flight.
+/// Most claims of one start queue that are in flight.
 const CLAIMS_IN_FLIGHT_MAX: usize = 256;
 
 impl Queue {
-    /// Takes the runs that may begin out of an admission queue.
-    pub(super) fn admit(&mut self, key: &QueueKey, mut limiter: Option<&mut Limiter>, now: Instant) -> Vec<Match> {
+    /// Takes the runs that may begin out of a start queue.
+    pub(super) fn dequeue_runs(
+        &mut self,
+        key: &QueueKey,
+        mut limiter: Option<&mut Limiter>,
+        now: Instant,
+    ) -> Vec<Match> {
         let mut matches = Vec::new();
         while self.claimed_tasks.len() < CLAIMS_IN_FLIGHT_MAX
             && let Some(version) = self.next_lane(limiter.as_deref())
         {
             let lane = Lane::parse(&version);
-            let has_room = |key: &str| admits(limiter.as_deref(), lane, key);
+            let has_room = |key: &str| allows(limiter.as_deref(), lane, key);
             let Next::Task(order, offered) = self.next(&version, has_room, now) else { break };
             let Offered { node, group_id, task, claims } = offered;
             if let Some(limiter) = limiter.as_deref().filter(|limiter| !limiter.trusts(group_id)) {
@@ -64,7 +69,7 @@ impl Queue {
             if limiter.is_some_and(|it| !it.is_covered() || it.holders().is_full(it.limit(), lane)) {
                 return None;
             }
-            let heads = pool.tasks.heads().filter(|(key, _)| admits(limiter, lane, key));
+            let heads = pool.tasks.heads().filter(|(key, _)| allows(limiter, lane, key));
             Some((heads.map(|(_, order)| order).min()?, version))
         });
         first.min().map(|(_, version)| version.clone())
@@ -117,6 +122,6 @@ impl Brokers {
     }
 }
 
-fn admits(limiter: Option<&Limiter>, lane: Lane<'_>, key: &str) -> bool {
-    limiter.is_none_or(|limiter| limiter.holders().admits(limiter.limit(), lane, key))
+fn allows(limiter: Option<&Limiter>, lane: Lane<'_>, key: &str) -> bool {
+    limiter.is_none_or(|limiter| limiter.holders().allows(limiter.limit(), lane, key))
 }

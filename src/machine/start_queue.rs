@@ -1,9 +1,9 @@
-//! Workflow limits: a run that one applies to waits for its *admission*, and then holds a permit until it closes.
+//! Workflow limits: a run that one applies to waits in the *start queue*, and then holds a permit until it closes.
 //!
 //! # Contract
-//! A waiting run has an ordinary history. Only the row of its workflow task is in the namespace's *admission queue*
+//! A waiting run has an ordinary history. Only the row of its workflow task is in the namespace's start queue
 //! instead of its task queue, and its activities have no rows. So it joins that queue when it first needs a worker,
-//! and leaves it while it is paused. The queue's broker decides which run is admitted.
+//! and leaves it while it is paused. The queue's broker decides which run is dequeued.
 //!
 //! | New run | State |
 //! |---|---|
@@ -20,8 +20,8 @@ use alloc::string::String;
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
-use bristlecone_proto::entity::{AdmitWorkflow, CountWorkflow};
-use bristlecone_proto::record::{Admission, ConcurrencyLimit, Permit};
+use bristlecone_proto::entity::{CountWorkflow, DequeueWorkflow};
+use bristlecone_proto::record::{ConcurrencyLimit, Permit, StartQueueState};
 use bristlecone_proto::temporal::api::common::v1::{Priority, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::ContinueAsNewInitiator as Initiator;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionCanceledEventAttributes;
@@ -34,11 +34,11 @@ use crate::validate::INTERNAL_TASK_QUEUE;
 use crate::workflow::{close, event, fold};
 use crate::{Step, payload, reply};
 
-/// The name of a namespace's admission queue. No task queue can have it.
+/// The name of a namespace's start queue. No task queue can have it.
 pub const QUEUE: &str = "";
 /// The key in `ConcurrencyLimit::workflow_types` of the limit on all types together.
 pub const ALL_TYPES: &str = "";
-/// The search attribute that is `true` while a run is in the admission queue, and absent otherwise.
+/// The search attribute that is `true` while a run is in the start queue, and absent otherwise.
 pub const WAITS_ATTRIBUTE: &str = "TemporalWaitsForLimit";
 /// Deeper runs share a lane, which bounds the number of lanes.
 const DEPTH_MAX: u32 = 100;
@@ -56,7 +56,7 @@ pub struct Lane<'a> {
 }
 
 impl<'a> Lane<'a> {
-    /// Parses the key version of a task in an admission queue.
+    /// Parses the key version of a task in a start queue.
     pub fn parse(key_version: &'a str) -> Self {
         let (depth, workflow_type) = key_version.split_once('/').unwrap_or_default();
         Self { depth: depth.parse().unwrap_or(0), workflow_type }
@@ -73,19 +73,19 @@ pub fn covers(limit: &ConcurrencyLimit, fairness_key: &str) -> bool {
     limit.queue_max.is_some() || key_max(limit, fairness_key).is_some()
 }
 
-/// Returns the key version of the run's task in the admission queue, or `None` if the run does not wait.
+/// Returns the key version of the run's task in the start queue, or `None` if the run does not wait.
 pub(crate) fn lane(run: &Run) -> Option<String> {
-    let admission = run.head.admission.as_ref().filter(|admission| admission.is_waiting)?;
-    Some(format!("{}/{}", depth(run).min(DEPTH_MAX), admission.workflow_type))
+    let state = run.head.start_queue.as_ref().filter(|state| state.is_waiting)?;
+    Some(format!("{}/{}", depth(run).min(DEPTH_MAX), state.workflow_type))
 }
 
 /// Returns the value of the run's permit row, if it has one.
 pub(crate) fn permit(run: &Run) -> Option<Permit> {
-    let admission = run.head.admission.as_ref().filter(|admission| admission.has_permit && run.is_running())?;
+    let state = run.head.start_queue.as_ref().filter(|state| state.has_permit && run.is_running())?;
     Some(Permit {
         task_queue: QUEUE.into(),
-        fairness_key: admission.fairness_key.clone(),
-        workflow_type: admission.workflow_type.clone(),
+        fairness_key: state.fairness_key.clone(),
+        workflow_type: state.workflow_type.clone(),
         // A parent must be above the deepest lane, which may hold its children.
         parent_at_depth: is_parent(run).then(|| depth(run).min(DEPTH_MAX - 1)),
     })
@@ -114,22 +114,22 @@ pub(crate) fn enroll(draft: &Draft<'_>, run: &mut Run, previous: Option<&Run>) {
     let has_permit = previous.filter(|_| continues).and_then(permit).is_some_and(|held| {
         held.fairness_key == state.fairness_key && [ALL_TYPES, &held.workflow_type].contains(&&*state.workflow_type)
     });
-    run.head.admission = Some(Box::new(Admission { is_waiting: !has_permit, has_permit, ..state }));
+    run.head.start_queue = Some(Box::new(StartQueueState { is_waiting: !has_permit, has_permit, ..state }));
 }
 
 /// Applies the limits to an imported run, whatever an earlier copy of it had.
 pub(crate) fn enroll_imported(draft: &mut Draft<'_>, run_id: &str) {
     let state = state_of(draft, draft.run(run_id)).filter(|_| draft.run(run_id).is_running());
     let run = draft.run_mut(run_id);
-    if state.is_some() || run.head.admission.is_some() {
-        let state = state.map(|it| Admission { is_waiting: !has_begun(run), has_permit: has_begun(run), ..it });
-        run.head.admission = Some(Box::new(state.unwrap_or_default()));
+    if state.is_some() || run.head.start_queue.is_some() {
+        let state = state.map(|it| StartQueueState { is_waiting: !has_begun(run), has_permit: has_begun(run), ..it });
+        run.head.start_queue = Some(Box::new(state.unwrap_or_default()));
         update_attribute(run);
     }
 }
 
-/// Handles a broker's claim of a run in the admission queue. The shard has checked the claim's ticket.
-pub(crate) fn admit(mut draft: Draft<'_>, input: &AdmitWorkflow) -> Step {
+/// Handles a broker's claim of a run in the start queue. The shard has checked the claim's ticket.
+pub(crate) fn dequeue(mut draft: Draft<'_>, input: &DequeueWorkflow) -> Step {
     let run_id = &input.run_id;
     let waits = |run: &&Run| is_queued(run) && run.head.workflow_task_stamp == input.stamp;
     let claimed = draft.get(run_id).filter(waits).and_then(|run| {
@@ -146,7 +146,8 @@ pub(crate) fn admit(mut draft: Draft<'_>, input: &AdmitWorkflow) -> Step {
         return draft.finish(reply::rejected(reply::workflow_task_not_found()));
     }
     let waited = since.map_or(0, |since| now.saturating_sub(nanos(&since))).saturating_add(waited(run));
-    run.head.admission = Some(Box::new(Admission { has_permit: state.is_some(), waited, ..state.unwrap_or_default() }));
+    run.head.start_queue =
+        Some(Box::new(StartQueueState { has_permit: state.is_some(), waited, ..state.unwrap_or_default() }));
     if let Some(task) = &mut run.head.workflow_task {
         // The wait is neither the workers' latency, nor part of the time for which a task may heartbeat.
         (task.scheduled_time, task.original_scheduled_time) = (Some(timestamp(now)), Some(timestamp(now)));
@@ -162,15 +163,16 @@ pub(crate) fn count(mut draft: Draft<'_>, input: &CountWorkflow) -> Step {
         return draft.unchanged(answer(false));
     };
     let held = permit(run);
-    if (held.is_some() || run.awaits_admission()) && !lacks_type(run, &state) {
+    if (held.is_some() || run.waits_for_limit()) && !lacks_type(run, &state) {
         return draft.unchanged(answer(held.is_some()));
     }
     draft.begin_transition(run_id);
     let run = draft.run_mut(run_id);
-    let has_permit = held.is_some() || (!run.awaits_admission() && has_begun(run));
+    let has_permit = held.is_some() || (!run.waits_for_limit() && has_begun(run));
     if has_permit {
         let fairness_key = held.map_or(state.fairness_key, |held| held.fairness_key);
-        run.head.admission = Some(Box::new(Admission { has_permit, fairness_key, waited: waited(run), ..state }));
+        run.head.start_queue =
+            Some(Box::new(StartQueueState { has_permit, fairness_key, waited: waited(run), ..state }));
     } else {
         wait(run, state);
     }
@@ -180,7 +182,7 @@ pub(crate) fn count(mut draft: Draft<'_>, input: &CountWorkflow) -> Step {
 /// Makes a run wait if it has not begun, and a limit applies to its new fairness key.
 pub(crate) fn follow_priority(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run(run_id);
-    let is_unlimited = permit(run).is_none() && !run.awaits_admission();
+    let is_unlimited = permit(run).is_none() && !run.waits_for_limit();
     if let Some(state) = state_of(draft, run).filter(|_| is_unlimited && !has_begun(run)) {
         wait(draft.run_mut(run_id), state);
     }
@@ -198,25 +200,25 @@ pub(crate) fn close_if_canceled(draft: &mut Draft<'_>, run_id: &str) {
 
 /// Brings [`WAITS_ATTRIBUTE`] up to date. Call it at the end of a step.
 pub(crate) fn update_attribute(run: &mut Run) {
-    if run.head.admission.is_some() {
+    if run.head.start_queue.is_some() {
         let value = is_queued(run).then(|| payload::search_attribute("Bool", "true".into()));
         fold::set_attribute(run, WAITS_ATTRIBUTE, value);
     }
 }
 
-/// Returns for how long the run waited until it was admitted, in nanoseconds.
+/// Returns for how long the run waited until it was dequeued, in nanoseconds.
 pub(crate) fn waited(run: &Run) -> i64 {
-    run.head.admission.as_ref().map_or(0, |admission| admission.waited)
+    run.head.start_queue.as_ref().map_or(0, |state| state.waited)
 }
 
 /// Puts the run into the lane of `state`, which invalidates any offer of its workflow task.
-fn wait(run: &mut Run, state: Admission) {
-    run.head.admission = Some(Box::new(Admission { is_waiting: true, waited: waited(run), ..state }));
+fn wait(run: &mut Run, state: StartQueueState) {
+    run.head.start_queue = Some(Box::new(StartQueueState { is_waiting: true, waited: waited(run), ..state }));
     run.head.workflow_task_stamp = run.head.workflow_task_stamp.wrapping_add(1);
 }
 
 fn is_queued(run: &Run) -> bool {
-    run.awaits_admission() && run.is_running() && !run.is_paused() && run.head.workflow_task.is_some()
+    run.waits_for_limit() && run.is_running() && !run.is_paused() && run.head.workflow_task.is_some()
 }
 
 /// Returns whether the workflow may have open descendants. It cannot know: they outlive a run or a child that abandons
@@ -242,9 +244,9 @@ fn is_continued_as_new(run: &Run) -> bool {
 }
 
 /// Returns whether the run's type has a limit that the run is not recorded under.
-fn lacks_type(run: &Run, state: &Admission) -> bool {
+fn lacks_type(run: &Run, state: &StartQueueState) -> bool {
     state.workflow_type != ALL_TYPES
-        && run.head.admission.as_ref().is_none_or(|known| known.workflow_type != state.workflow_type)
+        && run.head.start_queue.as_ref().is_none_or(|known| known.workflow_type != state.workflow_type)
 }
 
 /// Returns the number of the run's ancestors.
@@ -255,7 +257,7 @@ fn depth(run: &Run) -> u32 {
     run.head.depth.max(if is_root { 1 } else { DEPTH_IN_HISTORY })
 }
 
-fn state_of(draft: &Draft<'_>, run: &Run) -> Option<Admission> {
+fn state_of(draft: &Draft<'_>, run: &Run) -> Option<StartQueueState> {
     let state = state_for(draft, run.started.workflow_type.as_ref(), run.head.priority.as_ref());
     state.filter(|_| normal_queue(run) != INTERNAL_TASK_QUEUE)
 }
@@ -265,14 +267,14 @@ fn state_for(
     draft: &Draft<'_>,
     workflow_type: Option<&WorkflowType>,
     priority: Option<&Priority>,
-) -> Option<Admission> {
+) -> Option<StartQueueState> {
     let limits = &draft.ctx().namespaces.workflow_limits(&draft.id().namespace_id)?.workflow_types;
     let name = workflow_type.map(|it| it.name.as_str()).filter(|name| limits.contains_key(*name)).unwrap_or(ALL_TYPES);
     let key = priority.map_or("", |priority| &priority.fairness_key);
     let is_covered = [ALL_TYPES, name].into_iter().filter_map(|name| limits.get(name)).any(|limit| covers(limit, key));
-    (is_covered && draft.id().kind() == EntityKind::Workflow).then(|| Admission {
+    (is_covered && draft.id().kind() == EntityKind::Workflow).then(|| StartQueueState {
         workflow_type: name.into(),
         fairness_key: key.into(),
-        ..Admission::default()
+        ..StartQueueState::default()
     })
 }

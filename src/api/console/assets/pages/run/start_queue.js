@@ -14,7 +14,7 @@ export function waitsForLimit(description) {
  * @param {import('./waiting.js').Facts} facts
  * @returns {import('./waiting.js').Reason}
  */
-export function explainAdmission({ description, workflowLimits = [] }) {
+export function explainStartQueue({ description, workflowLimits = [] }) {
   const since = at(timeMs(description?.pendingWorkflowTask?.scheduledTime));
   const which = workflowLimits.map(fullLimit).find(Boolean) ?? 'a workflow limit';
   return {
