@@ -266,8 +266,8 @@ impl PeerService {
                 self.router.metadata().await_index(index, deadline.saturating_duration_since(Instant::now())).await;
                 response::Kind::Done(Done {})
             }
-            request::Kind::AskGateway(ask) => {
-                response::Kind::Gateway(self.router.metadata().serve_gateway(ask, deadline).await)
+            request::Kind::AskMigrationProxy(ask) => {
+                response::Kind::MigrationProxy(self.router.metadata().serve_migration_proxy(ask, deadline).await)
             }
             request::Kind::Join(join) => self.serve_join(from, join, deadline).await,
             request::Kind::Promise(_) => response::Kind::Failed(unavailable("the node is in a cluster already")),

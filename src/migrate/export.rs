@@ -117,14 +117,15 @@ impl LeaderJob for ExportJob {
 
     /// Works on one export until it ends or is superseded. The export retries its own steps.
     async fn pass(&mut self) -> Outcome {
-        let essence = |id: &str, it: &Migration| {
+        let restart_key = |id: &str, it: &Migration| {
             (id.to_owned(), it.attempt, it.endpoint.clone(), it.options, it.phase() == Phase::ExportUndoing)
         };
         let ctx = &self.0;
         let Some((namespace, migration)) = current(&ctx.meta.view()) else { return Ok(()) };
-        let begun = Some(essence(&namespace.id, &migration));
-        let is_superseded =
-            |view: &MetaView| (current(view).map(|(namespace, it)| essence(&namespace.id, &it)) != begun).then_some(());
+        let begun = Some(restart_key(&namespace.id, &migration));
+        let is_superseded = |view: &MetaView| {
+            (current(view).map(|(namespace, it)| restart_key(&namespace.id, &it)) != begun).then_some(())
+        };
         tokio::select! {
             biased;
             () = ctx.wait_for(is_superseded) => {}

@@ -99,11 +99,11 @@ pub(super) async fn watch(callers: Callers, meta: Meta, health: Arc<Health>) {
                  disk, or delete its data directory and start it with --join instead of --bootstrap"
             )
         });
-        if let (Some(reason), None) = (&reason, health.fence()) {
+        if let (Some(reason), None) = (&reason, health.not_serving_reason()) {
             tracing::error!(reason, "rejecting all clients");
         }
-        health.set_fence(reason);
+        health.set_not_serving_reason(reason);
         tick(CHECK_INTERVAL).await;
     }
-    health.set_fence(None);
+    health.set_not_serving_reason(None);
 }

@@ -245,7 +245,7 @@ bugs! {
     SilenceMeansEmpty,
     /// An import leaves out the signals that wait for a workflow task to close.
     BufferedSignalDropped,
-    /// A shard accepts a gateway's marks during and after the seal of their namespace.
+    /// A shard accepts the migration proxy's dirty markers during and after the seal of their namespace.
     SealIgnored,
     /// An export copies runs whose workflow tasks are still running, and so leaves their buffered events behind.
     ExportedUnsettled,

@@ -11,7 +11,7 @@
 //! 3. [`AdmittedCall::handle`] takes the typed request. It authorizes the call, screens its fields, applies the node's
 //!    rate limit to cluster-wide RPCs, passes the metadata read barrier if the RPC needs it, and runs the handler.
 //!    [`AdmittedCall::handle_encoded`] does the same for protobuf bytes, after checking their shape and charging their
-//!    memory. It alone lets `gateway.rs` forward or queue the calls of a namespace that is moving.
+//!    memory. It alone lets `migration_proxy.rs` forward or queue the calls of a namespace that is moving.
 //!
 //! A namespace's rate limit and memory share apply when the handler resolves the namespace (`namespaces.rs`), because
 //! some requests name it only inside a task token.
@@ -51,7 +51,7 @@ use super::rpcs::{
 };
 use super::screen::{Findings, Screened};
 use super::traced::CallTrace;
-use super::{Call, CallMetadata, Frontend, Result, actions, errors, gateway, hold, version};
+use super::{Call, CallMetadata, Frontend, Result, actions, errors, hold, migration_proxy, version};
 use crate::auth::{Caller, Credentials, Origin, Refusal, Requirement};
 
 /// Maximum size in bytes of an anonymous request to an open method, while authorization is on.
@@ -100,7 +100,7 @@ pub struct AdmittedCall {
     may_be_moving: bool,
 }
 
-/// The steps that [`AdmittedCall::handle`] takes. The gateway puts its own between the checks and the handler.
+/// The steps that [`AdmittedCall::handle`] takes. The migration proxy puts its own between the checks and the handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Steps {
     All,
@@ -165,8 +165,8 @@ impl Endpoint {
             Action::Reject(rejection) => return Err(rejection(rpc.name)),
         };
         version::check(metadata)?;
-        if let Some(reason) = frontend.health().fence().filter(|_| !rpc.is_for_operators()) {
-            return Err(errors::fenced(reason));
+        if let Some(reason) = frontend.health().not_serving_reason().filter(|_| !rpc.is_for_operators()) {
+            return Err(errors::not_serving(reason));
         }
         // The caller has already given up and may retry, so starting the work now could duplicate it.
         if call.deadline.is_some_and(|deadline| deadline <= call.started) {
@@ -240,9 +240,9 @@ impl AdmittedCall {
     /// Checks and decodes a protobuf request, [handles](Self::handle) it, and encodes the response.
     pub fn handle_encoded(self, request: Bytes) -> EncodedResponse {
         if self.may_be_moving
-            && let Some(namespace) = gateway::intercept(&self.frontend, self.rpc, &self.call, &request)
+            && let Some(namespace) = migration_proxy::intercept(&self.frontend, self.rpc, &self.call, &request)
         {
-            return gateway::serve(self, namespace, request).boxed();
+            return migration_proxy::serve(self, namespace, request).boxed();
         }
         self.run_encoded(request)
     }
@@ -447,7 +447,7 @@ impl Frontend {
     }
 }
 
-/// Completes when a long poll must end because its namespace is deleted, or because the gateway would now forward or
+/// Completes when a long poll must end because its namespace is deleted, or because the migration proxy would now forward or
 /// queue it. Returns the error for a client.
 async fn departure(frontend: &Frontend, rpc: &Rpc, policy: &Policy, namespace: &record::Namespace) -> Rejection {
     let interrupts: fn(Phase) -> bool = match policy.long_poll {

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::authorization::Confinement;
 use super::deployments::ChangeGates;
 use super::freshness::BARRIER_PAUSE;
-use super::gateway::Connections;
+use super::migration_proxy::Connections;
 use super::rates::{Quota, Rates, Tokens};
 use super::rpcs::ResponseCost;
 use super::screen::FieldLog;

@@ -56,7 +56,7 @@ pub fn moved() -> Rejection {
 }
 
 /// The node rejects all client calls for the given reason.
-pub fn fenced(reason: String) -> Rejection {
+pub fn not_serving(reason: String) -> Rejection {
     plain(code::UNAVAILABLE, reason)
 }
 

@@ -103,8 +103,8 @@ impl NexusCall {
             }
             refusal => denial(&refusal.into()),
         })?;
-        if let Some(reason) = frontend.health().fence() {
-            return Err(HandlerError::concealing(&errors::fenced(reason)));
+        if let Some(reason) = frontend.health().not_serving_reason() {
+            return Err(HandlerError::concealing(&errors::not_serving(reason)));
         }
         Ok(Self { frontend: frontend.for_call(method.name, quota, response), caller, call })
     }

@@ -7,7 +7,7 @@ use bristlecone_proto::entity::{
     ActivityRef, ActivityTaskToken, EntityId, NexusTaskToken, QueryTaskToken, Rejection, WorkflowTaskToken,
 };
 
-use super::gateway::tokens::{self, TaskToken};
+use super::migration_proxy::tokens::{self, TaskToken};
 use super::namespaces::entity_id;
 use super::{Frontend, Result, activities, check, errors};
 

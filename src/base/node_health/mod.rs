@@ -35,7 +35,7 @@ pub struct Health {
     /// Whether new workflows are rejected because the disk is nearly full.
     rejects_starts: AtomicBool,
     /// Why the node rejects all client calls, if it does.
-    fence: RwLock<Option<String>>,
+    not_serving_reason: RwLock<Option<String>>,
     stop_phase: watch::Sender<StopPhase>,
     retire: Notify,
     file_problems: Mutex<FileProblems>,
@@ -51,7 +51,7 @@ impl Default for Health {
             caught_up: AtomicBool::new(false),
             shedding: Mutex::default(),
             rejects_starts: AtomicBool::new(false),
-            fence: RwLock::default(),
+            not_serving_reason: RwLock::default(),
             stop_phase: watch::Sender::new(StopPhase::Running),
             retire: Notify::new(),
             file_problems: Mutex::default(),
@@ -60,10 +60,14 @@ impl Default for Health {
 }
 
 impl Health {
-    /// Sets why the node is not ready; `None` makes it ready, unless it is stopping or fenced.
+    /// Sets why the node is not ready; `None` makes it ready, unless it is stopping or not serving.
     pub fn set_unready_reason(&self, reason: Option<String>) {
         let mut known = self.unready_reason.lock();
-        *known = if self.is_stopping() { Some("the node is stopping".to_string()) } else { self.fence().or(reason) };
+        *known = if self.is_stopping() {
+            Some("the node is stopping".to_string())
+        } else {
+            self.not_serving_reason().or(reason)
+        };
         let ready = known.is_none();
         self.has_been_ready.fetch_or(ready, Ordering::Relaxed);
         let changed = self.ready.send_if_modified(|was| std::mem::replace(was, ready) != ready);
@@ -82,13 +86,13 @@ impl Health {
     }
 
     /// Sets why the node must reject all client calls. `None` accepts them again.
-    pub fn set_fence(&self, reason: Option<String>) {
-        *self.fence.write() = reason;
+    pub fn set_not_serving_reason(&self, reason: Option<String>) {
+        *self.not_serving_reason.write() = reason;
     }
 
     /// Returns why the node rejects all client calls, or `None` if it accepts them.
-    pub fn fence(&self) -> Option<String> {
-        self.fence.read().clone()
+    pub fn not_serving_reason(&self) -> Option<String> {
+        self.not_serving_reason.read().clone()
     }
 
     /// Records the progress of a graceful shutdown. The node is unready in every phase except `Running`.

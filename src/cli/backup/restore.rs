@@ -201,11 +201,13 @@ impl Args {
                 point.id
             ),
         };
-        let fence = match self.clone {
+        let precaution = match self.clone {
             true => "Make sure that the clone's workers cannot affect real systems",
             false => "Make sure that the old cluster is permanently stopped, restart all workers",
         };
-        lines.push(format!("\nNext:\n  1. {start}\n  2. {fence}, and end the hold:\n     bristlecone cluster resume"));
+        lines.push(format!(
+            "\nNext:\n  1. {start}\n  2. {precaution}, and end the hold:\n     bristlecone cluster resume"
+        ));
         lines.join("\n")
     }
 }

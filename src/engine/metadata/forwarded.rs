@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bristlecone_proto::migration::{AskGateway, GatewayReply};
+use bristlecone_proto::migration::{AskMigrationProxy, MigrationProxyReply};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -68,8 +68,8 @@ impl Forwarded {
 
 impl Meta {
     /// Responds to a migration's question about this node's forwarded calls. Waits at most until `deadline`.
-    pub async fn serve_gateway(&self, ask: AskGateway, deadline: Instant) -> GatewayReply {
-        let AskGateway { namespace_id, meta_index, awaits_polls, awaits_writes, mut writers } = ask;
+    pub async fn serve_migration_proxy(&self, ask: AskMigrationProxy, deadline: Instant) -> MigrationProxyReply {
+        let AskMigrationProxy { namespace_id, meta_index, awaits_polls, awaits_writes, mut writers } = ask;
         if awaits_polls || awaits_writes {
             self.await_index(meta_index, deadline.saturating_duration_since(Instant::now())).await;
             let is_awaited = |(id, is_poll): &(String, bool)| {
@@ -81,7 +81,7 @@ impl Meta {
         let generations = self.forwarded().writers.lock();
         let [newer, older] = &*generations;
         writers.retain(|writer| newer.writers.contains(writer) || older.writers.contains(writer));
-        GatewayReply { writers, memory_ms: u64::try_from(older.began.elapsed().as_millis()).unwrap_or(u64::MAX) }
+        MigrationProxyReply { writers, memory_ms: u64::try_from(older.began.elapsed().as_millis()).unwrap_or(u64::MAX) }
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) fn add(mut draft: Draft<'_>, input: &AddDirtyMarker) -> Step {
     let before = marker.runs.len();
     // A client may send any run id, but only a UUID can name a run at the source.
     marker.runs.extend(input.run_ids.iter().filter(|id| ids::is_uuid(id)).map(|id| (id.clone(), counter)));
-    if marker.runs.len() > before.max(if input.is_from_gateway { RUNS_MAX } else { COPIER_RUNS_MAX }) {
+    if marker.runs.len() > before.max(if input.is_from_proxy { RUNS_MAX } else { COPIER_RUNS_MAX }) {
         return draft.reject(reply::busy_workflow("too many runs of this workflow are waiting to be copied"));
     }
     draft.finish(answer(true))

@@ -221,7 +221,7 @@ impl Session<'_> {
 
     /// Marks an entity dirty. `run_ids` are the runs to copy besides its current one.
     pub async fn mark_dirty(&self, entity: &EntityId, run_ids: Vec<String>) -> Result<()> {
-        let marker = AddDirtyMarker { run_ids, is_from_gateway: false };
+        let marker = AddDirtyMarker { run_ids, is_from_proxy: false };
         if self.ctx.router.add_dirty_marker(entity, marker, call_deadline()).await? {
             return Ok(());
         }

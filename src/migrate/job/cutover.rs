@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bristlecone_machine::time::{duration_nanos, timestamp};
-use bristlecone_proto::migration::{AskGateway, Migration, Phase};
+use bristlecone_proto::migration::{AskMigrationProxy, Migration, Phase};
 use bristlecone_proto::node::migration_change::{Advance, Kind};
 use bristlecone_storage::runtime::UnixNanos;
 use futures::future::join;
@@ -198,7 +198,7 @@ impl Attempt<'_> {
 
     /// Waits until the running nodes have no forwarded polls, or no writes, in flight.
     async fn await_calls(&self, calls: Calls, timeout: Duration) {
-        let ask = AskGateway {
+        let ask = AskMigrationProxy {
             namespace_id: self.session.id.clone(),
             meta_index: self.session.ctx.meta.view().index,
             awaits_polls: calls == Calls::Polls,

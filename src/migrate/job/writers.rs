@@ -6,7 +6,7 @@ use std::time::Duration;
 use bristlecone_base::members::{Responses, ask_members, name_nodes};
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
-use bristlecone_proto::migration::{AskGateway, GatewayReply, Migration, Phase, finding};
+use bristlecone_proto::migration::{AskMigrationProxy, Migration, MigrationProxyReply, Phase, finding};
 use bristlecone_proto::node::{request, response};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -83,7 +83,11 @@ impl Session<'_> {
         if writers.is_empty() {
             return Ok(());
         }
-        let ask = AskGateway { namespace_id: self.id.clone(), writers: writers.concat(), ..AskGateway::default() };
+        let ask = AskMigrationProxy {
+            namespace_id: self.id.clone(),
+            writers: writers.concat(),
+            ..AskMigrationProxy::default()
+        };
         let Responses { by_node, silent } = self.ask_proxies(ask, ASK_TIMEOUT).await;
         let peers = self.ctx.router.peers();
         let running: BTreeSet<u64> =
@@ -125,7 +129,7 @@ impl Session<'_> {
     }
 
     /// Asks all members about their forwarded calls.
-    pub async fn ask_proxies(&self, ask: AskGateway, timeout: Duration) -> Responses<GatewayReply> {
+    pub async fn ask_proxies(&self, ask: AskMigrationProxy, timeout: Duration) -> Responses<MigrationProxyReply> {
         let members: Vec<u64> = self.ctx.meta.view().present_nodes().collect();
         let deadline = Instant::now() + timeout;
         ask_members(members, |node_id| self.ask_proxy(node_id, ask.clone(), deadline)).await
@@ -134,18 +138,18 @@ impl Session<'_> {
     async fn ask_proxy(
         &self,
         node_id: u64,
-        ask: AskGateway,
+        ask: AskMigrationProxy,
         deadline: Instant,
-    ) -> std::result::Result<GatewayReply, String> {
+    ) -> std::result::Result<MigrationProxyReply, String> {
         let peers = self.ctx.router.peers();
         if node_id == self.ctx.router.node_id() {
-            return Ok(self.ctx.meta.serve_gateway(ask, deadline).await);
+            return Ok(self.ctx.meta.serve_migration_proxy(ask, deadline).await);
         }
         if !peers.heard_lately(node_id) {
             return Err("it is presumed down".to_string());
         }
-        match peers.ask(node_id, request::Kind::AskGateway(ask), deadline).await {
-            Ok(Some(response::Kind::Gateway(reply))) => Ok(reply),
+        match peers.ask(node_id, request::Kind::AskMigrationProxy(ask), deadline).await {
+            Ok(Some(response::Kind::MigrationProxy(reply))) => Ok(reply),
             other => Err(bristlecone_engine::routing::errors::reason_of(other)),
         }
     }

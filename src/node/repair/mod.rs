@@ -151,7 +151,7 @@ pub(super) fn after_failure(node: &Node, failure: FatalError) -> Ending {
         let message = format!("{reason}; there is no other node to repair it from; {ONLY_COPY_ADVICE}");
         return Ending::Failed(FatalError::other(message));
     }
-    health.set_fence(Some(format!("the node is restarting to repair its state store: {reason}")));
+    health.set_not_serving_reason(Some(format!("the node is restarting to repair its state store: {reason}")));
     health.set_unready_reason(None);
     match env.data_dir(&node.config).and_then(|dir| begin(&dir, &reason, health.repair.divergences())) {
         Ok(true) => Ending::Restart(Restart { reason }),

@@ -64,9 +64,9 @@ struct Application {
     acknowledged: Mutex<Vec<(String, Effect)>>,
 }
 
-/// Tasks that Temporal started are completed here, with a signal buffered behind them. A gateway that cannot learn of
+/// Tasks that Temporal started are completed here, with a signal buffered behind them. A proxy that cannot learn of
 /// the cutover still forwards calls, but must not acknowledge them.
-pub(super) async fn with_stale_gateway(seed: u64) -> anyhow::Result<()> {
+pub(super) async fn with_stale_proxy(seed: u64) -> anyhow::Result<()> {
     let (temporal, cluster) = clusters(seed).await?;
     let long = StartWorkflowExecutionRequest { workflow_task_timeout: script::millis(120_000), ..start(RECEIVER, "") };
     temporal.api(&temporal.other(&[])?).start_workflow_execution(long).await?;
@@ -82,7 +82,7 @@ pub(super) async fn with_stale_gateway(seed: u64) -> anyhow::Result<()> {
     cluster.world.network.cut_both(&stale.host, &meta_leader.host);
     reach(&cluster, Phase::Watching, 0).await?;
     until("the commit on the shard's leader", async || phase_at(&leader) >= Phase::Watching).await?;
-    ensure!(phase_at(&stale) == Phase::Copying, "the gateway is not stale");
+    ensure!(phase_at(&stale) == Phase::Copying, "the proxy is not stale");
     let is_acknowledged = cluster.api(&stale).signal_workflow_execution(timed(signal("late"))).await.is_ok();
     cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     for name in ["first", "late"].into_iter().take(if is_acknowledged { 1 } else { 2 }) {
@@ -103,7 +103,7 @@ pub(super) async fn with_stale_gateway(seed: u64) -> anyhow::Result<()> {
 }
 
 /// While an application runs, the migration is aborted and begun again, and a shard splits. Then the importer dies in
-/// every phase, and so does a gateway.
+/// every phase, and so does a proxy.
 pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     let (temporal, cluster) = clusters(seed).await?;
     let (application, mut rng) = (Application::new(&cluster), Rng::of(seed, "crashes"));
@@ -140,12 +140,12 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
         attempt = migration.attempt;
         restart(&cluster, &importer, &mut rng).await?;
     }
-    // The death of a gateway does not end an attempt.
+    // The death of a proxy does not end an attempt.
     for phase in CUTOVER {
         let (importer, _) = reach(&cluster, phase, attempt + 1).await?;
-        let gateway = cluster.other(&[&importer])?;
-        cluster.world.crash(&gateway, false);
-        cluster.world.start(&gateway);
+        let proxy = cluster.other(&[&importer])?;
+        cluster.world.crash(&proxy, false);
+        cluster.world.start(&proxy);
     }
     let (importer, _) = reach(&cluster, Phase::Watching, 0).await?;
     restart(&cluster, &importer, &mut rng).await?;

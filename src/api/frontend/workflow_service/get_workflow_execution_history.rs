@@ -2,8 +2,8 @@
 
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
 
-use crate::frontend::gateway::tokens::history_from_temporal;
 use crate::frontend::history::{Direction, HistoryRead, HistoryResponse};
+use crate::frontend::migration_proxy::tokens::history_from_temporal;
 use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
 pub async fn handle(

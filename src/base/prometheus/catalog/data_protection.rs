@@ -37,7 +37,7 @@ pub(super) const METRICS: &[Metric] = &[
         .by(&["operation", "result"])
         .zeroed(&[&["history", "list"], &["ok", "not_found", "unavailable", "corrupt", "rejected"]]),
     counter(
-        "migration_gateway_calls",
+        "migration_proxy_calls",
         "Calls of moving namespaces. The `event` is `forwarded` for each call to Temporal, `queued` for a wait in a \
          cutover, and `repeated` if a cutover overtook the response, so that the call ran again here.",
     )

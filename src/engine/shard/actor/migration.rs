@@ -122,7 +122,7 @@ fn refusal(namespace: Option<&NamespaceEntry>, entity: &EntityId, input: &Input)
     let refused_marker = || reply::of(ReplyKind::IsDirty(false));
     let not_now = |text: &str| reply::rejected(reply::failed_precondition(format!("the namespace {text}")));
     match input.kind.as_ref()? {
-        Kind::AddDirtyMarker(marker) if marker.is_from_gateway => {
+        Kind::AddDirtyMarker(marker) if marker.is_from_proxy => {
             (!phase.accepts_dirty_markers() && !planted!(SealIgnored)).then(refused_marker)
         }
         Kind::AddDirtyMarker(_) => (!phase.is_importing()).then(refused_marker),
@@ -153,7 +153,7 @@ fn refusal(namespace: Option<&NamespaceEntry>, entity: &EntityId, input: &Input)
 fn is_from_copier(input: &Input) -> bool {
     match &input.kind {
         Some(Kind::Import(import)) => import.is_copy,
-        Some(Kind::AddDirtyMarker(marker)) => !marker.is_from_gateway,
+        Some(Kind::AddDirtyMarker(marker)) => !marker.is_from_proxy,
         _ => false,
     }
 }

@@ -6,7 +6,7 @@
 //!   event, and `alter=3` makes an event refer to nothing.
 //! - `import-schedule s processed=60s [restore]`: imports a schedule, without its paused state.
 //! - `remove-copy run=r1`, `discard-import run=r1`, `inspect-import [run=r1]`
-//! - `mark [gateway] [run=r1]`, `read-mark m1`, `clear-mark m1`
+//! - `mark [proxy] [run=r1]`, `read-mark m1`, `clear-mark m1`
 //!
 //! The word `unsigned` makes a worker's response use the token of the cluster that a task was imported from.
 
@@ -54,7 +54,7 @@ impl Commands {
             "mark" => {
                 return Some(Kind::AddDirtyMarker(AddDirtyMarker {
                     run_ids: vec![run_id],
-                    is_from_gateway: line.has("gateway"),
+                    is_from_proxy: line.has("proxy"),
                 }));
             }
             "clear-mark" => {

@@ -232,7 +232,7 @@ impl Passage {
                     }
                     phase if needs_marker(phase) => {
                         let entity = entity_id(&namespace.record, &subject.encoded_id);
-                        let marker = AddDirtyMarker { run_ids: subject.run_ids.clone(), is_from_gateway: true };
+                        let marker = AddDirtyMarker { run_ids: subject.run_ids.clone(), is_from_proxy: true };
                         if self.frontend.router().add_dirty_marker(&entity, marker, deadline).await? {
                             return Ok(true);
                         }

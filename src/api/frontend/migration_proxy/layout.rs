@@ -176,8 +176,8 @@ impl Layout {
     /// Returns the request with `request_eager_execution` or `return_new_workflow_task` cleared, unless it sets
     /// `force_create_new_workflow_task`.
     pub fn without_eager_task(&self, request: &Bytes) -> Bytes {
-        let (wish, need) = &self.eager;
-        let Some(&number) = wish.0.first().filter(|_| wish.is_set(request) && !need.is_set(request)) else {
+        let (eager, forced) = &self.eager;
+        let Some(&number) = eager.0.first().filter(|_| eager.is_set(request) && !forced.is_set(request)) else {
             return request.clone();
         };
         // The last occurrence of a field counts.

@@ -211,7 +211,7 @@ async def test_temporal_gets_the_migrations_key_and_nothing_from_a_held_cluster(
 
     headers = {"Authorization": f"Bearer {cluster.admin_key}"}
     scrape = urllib.request.Request(f"https://{cluster.address(1, 'metrics')}/metrics", headers=headers)
-    assert b'migration_gateway_calls{event="forwarded"}' in cluster.http.open(scrape, timeout=TIMEOUT).read()
+    assert b'migration_proxy_calls{event="forwarded"}' in cluster.http.open(scrape, timeout=TIMEOUT).read()
 
 
 async def test_tokens_and_waits_from_before_the_cutover_work_after_it(cluster, temporal, namespace):

@@ -319,5 +319,5 @@ fn remote_id(namespace: &record::Namespace) -> &str {
 }
 
 fn count(event: &'static str) {
-    metrics::counter!("migration_gateway_calls", "event" => event).increment(1);
+    metrics::counter!("migration_proxy_calls", "event" => event).increment(1);
 }
