@@ -26,10 +26,10 @@ use crate::config::RaftConfig;
 use crate::error::Error;
 use crate::group::Group;
 
-/// Maximum number of marks (recorded flushes) per group. The oldest is dropped first.
-const MARKS_MAX: usize = 256;
-/// After this many flush intervals, the log may be purged up to a mark even if the log has barely grown since.
-const MARK_AGE_MAX: u32 = 5;
+/// Maximum number of watermarks (recorded flushes) per group. The oldest is dropped first.
+const WATERMARKS_MAX: usize = 256;
+/// After this many flush intervals, the log may be purged up to a watermark even if the log has barely grown since.
+const WATERMARK_AGE_MAX: u32 = 5;
 /// The log is not retained for a replica that has not responded for this long.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for openraft to register a metadata-only snapshot.
@@ -46,12 +46,12 @@ pub(crate) struct LogGrowth {
 /// Purges logs, based on each group's history of flushes.
 #[derive(Debug, Default)]
 pub(crate) struct Purger {
-    marks: BTreeMap<GroupId, VecDeque<Mark>>,
+    watermarks: BTreeMap<GroupId, VecDeque<FlushWatermark>>,
 }
 
 /// The state of a group at one flush.
 #[derive(Debug, Clone, Copy)]
-struct Mark {
+struct FlushWatermark {
     /// Durable applied index.
     index: u64,
     /// Total bytes appended to the group's log at that time.
@@ -88,9 +88,9 @@ impl LogGrowth {
 }
 
 impl Purger {
-    /// Drops the marks of all groups that are not in `groups`.
+    /// Drops the watermarks of all groups that are not in `groups`.
     pub fn retain(&mut self, groups: &[Group]) {
-        self.marks.retain(|id, _| groups.iter().any(|group| group.id() == *id));
+        self.watermarks.retain(|id, _| groups.iter().any(|group| group.id() == *id));
     }
 
     /// Purges one group's log as far as is safe.
@@ -101,10 +101,10 @@ impl Purger {
         };
         // The rows of an empty replica are ahead of it from its split until it is reopened.
         let durable = durable.min(group.applied());
-        let marks = self.marks.entry(group.id()).or_default();
-        let now = Mark { index: durable, bytes: group.inner.shared.appended_bytes(), at: Instant::now() };
-        record_mark(marks, now);
-        let Some(upto) = target(group, marks, now, config) else {
+        let watermarks = self.watermarks.entry(group.id()).or_default();
+        let now = FlushWatermark { index: durable, bytes: group.inner.shared.appended_bytes(), at: Instant::now() };
+        record_watermark(watermarks, now);
+        let Some(upto) = target(group, watermarks, now, config) else {
             return Ok(());
         };
         let purged = group.inner.core.metrics().borrow_watched().purged.map_or(0, |id| id.index);
@@ -112,7 +112,7 @@ impl Purger {
             return Ok(());
         }
         purge_up_to(group, upto).await?;
-        marks.retain(|mark| mark.index >= upto);
+        watermarks.retain(|watermark| watermark.index >= upto);
         Ok(())
     }
 }
@@ -129,44 +129,56 @@ pub(crate) fn limited_by_disk(config: &RaftConfig, free: u64, groups: usize) -> 
     }
 }
 
-/// Records a mark. If a counter went backwards, the replica was removed and added again, so older marks are dropped.
-fn record_mark(marks: &mut VecDeque<Mark>, now: Mark) {
-    if marks.back().is_some_and(|last| last.bytes > now.bytes || last.index > now.index) {
-        marks.clear();
+/// Records a watermark. If a counter went backwards, the replica was removed and added again, so older watermarks are dropped.
+fn record_watermark(watermarks: &mut VecDeque<FlushWatermark>, now: FlushWatermark) {
+    if watermarks.back().is_some_and(|last| last.bytes > now.bytes || last.index > now.index) {
+        watermarks.clear();
     }
-    if marks.back().is_none_or(|last| last.index < now.index) {
-        marks.push_back(now);
+    if watermarks.back().is_none_or(|last| last.index < now.index) {
+        watermarks.push_back(now);
     }
-    while marks.len() > MARKS_MAX {
-        marks.pop_front();
+    while watermarks.len() > WATERMARKS_MAX {
+        watermarks.pop_front();
     }
 }
 
 /// Returns the index up to which the log is no longer needed.
-fn target(group: &Group, marks: &VecDeque<Mark>, now: Mark, config: &RaftConfig) -> Option<u64> {
-    let old = config.flush_interval * MARK_AGE_MAX;
-    let is_purgeable = |mark: &&Mark| now.bytes - mark.bytes >= config.keep_log_bytes || now.at - mark.at >= old;
-    let mut upto = marks.iter().rev().find(is_purgeable)?.index;
+fn target(
+    group: &Group,
+    watermarks: &VecDeque<FlushWatermark>,
+    now: FlushWatermark,
+    config: &RaftConfig,
+) -> Option<u64> {
+    let old = config.flush_interval * WATERMARK_AGE_MAX;
+    let is_purgeable = |watermark: &&FlushWatermark| {
+        now.bytes - watermark.bytes >= config.keep_log_bytes || now.at - watermark.at >= old
+    };
+    let mut upto = watermarks.iter().rev().find(is_purgeable)?.index;
     if let Some(index) = group.inner.shared.kept_after() {
         upto = upto.min(index);
     }
-    if let Some(index) = slowest_live_replica(group, marks, now, config) {
+    if let Some(index) = slowest_live_replica(group, watermarks, now, config) {
         upto = upto.min(index);
     }
     Some(upto.min(group.inner.kept_for_backup.load(Ordering::Relaxed)))
 }
 
 /// Returns the matched index of the slowest live replica that is not too far behind. Returns `None` on a follower.
-fn slowest_live_replica(group: &Group, marks: &VecDeque<Mark>, now: Mark, config: &RaftConfig) -> Option<u64> {
+fn slowest_live_replica(
+    group: &Group,
+    watermarks: &VecDeque<FlushWatermark>,
+    now: FlushWatermark,
+    config: &RaftConfig,
+) -> Option<u64> {
     let metrics = group.inner.core.data_metrics();
     let metrics = metrics.borrow_watched();
     let (replicas, acks) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
     let live = |node| acks.get(node).copied().flatten().is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT);
     let near = |index: u64| {
-        // If the replica is behind even the oldest mark, use that mark. The replica lacks at least the bytes that were
+        // If the replica is behind even the oldest watermark, use that watermark. The replica lacks at least the bytes that were
         // appended since then.
-        let mark = marks.iter().rev().find(|mark| mark.index <= index).or(marks.front());
-        let behind = mark.map_or(0, |mark| now.bytes - mark.bytes);
+        let watermark = watermarks.iter().rev().find(|watermark| watermark.index <= index).or(watermarks.front());
+        let behind = watermark.map_or(0, |watermark| now.bytes - watermark.bytes);
         behind <= config.keep_log_for_slow_bytes.saturating_add(group.inner.shared.catch_up_bytes())
     };
     let indexes = replicas.iter().filter(|(node, _)| live(*node)).map(|(_, id)| id.map_or(0, |id| id.index));
@@ -192,16 +204,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn drops_old_marks_when_a_replica_is_added_again() {
-        let mark = |index, bytes| Mark { index, bytes, at: Instant::now() };
-        let mut marks = VecDeque::new();
+    async fn drops_old_watermarks_when_a_replica_is_added_again() {
+        let watermark = |index, bytes| FlushWatermark { index, bytes, at: Instant::now() };
+        let mut watermarks = VecDeque::new();
         for (index, bytes) in [(5, 100), (5, 120), (9, 400)] {
-            record_mark(&mut marks, mark(index, bytes));
+            record_watermark(&mut watermarks, watermark(index, bytes));
         }
-        assert_eq!(marks.iter().map(|mark| mark.index).collect::<Vec<_>>(), [5, 9]);
-        record_mark(&mut marks, mark(12, 30));
-        assert_eq!(marks.iter().map(|mark| mark.index).collect::<Vec<_>>(), [12]);
-        record_mark(&mut marks, mark(3, 40));
-        assert_eq!(marks.iter().map(|mark| mark.index).collect::<Vec<_>>(), [3]);
+        assert_eq!(watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(), [5, 9]);
+        record_watermark(&mut watermarks, watermark(12, 30));
+        assert_eq!(watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(), [12]);
+        record_watermark(&mut watermarks, watermark(3, 40));
+        assert_eq!(watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(), [3]);
     }
 }

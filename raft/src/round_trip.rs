@@ -72,7 +72,7 @@ impl RoundTrip {
             Wait::Election | Wait::Silence => self.0 * 2,
             // The longer silence, a pre-vote, a vote, and the first two commits.
             Wait::Leaderless => self.0 * 6,
-            // The survey before it may take half of the limit, including jitter.
+            // Asking the leaders beforehand may take half of the limit, including jitter.
             Wait::BackupPause => self.0 * 4,
             // The commit itself uses up one round trip. The sum stays within Raft's lease.
             Wait::SoftStartLease => self.0.min(Duration::from_millis(200)),

@@ -72,9 +72,9 @@ struct Bounds {
     newest: Option<PointRef>,
 }
 
-/// The points, divided into those that stay and those that go.
+/// The bases that must stay for their points, and those that are finished.
 #[derive(Default)]
-struct Survey {
+struct RetainedBases {
     /// The oldest kept point of each base.
     kept: BTreeMap<String, PointRef>,
     /// The bases that have any point.
@@ -101,16 +101,16 @@ impl Repository {
             let replaced = self.replaced_before(options.now.saturating_sub(keep), options).await?;
             // Leases come last, because reading back can take long.
             let cutoff = self.oldest_leased(options).await?.map_or(replaced, |leased| leased.min(replaced));
-            // List the bases first: one that is started and finished during the survey must not look abandoned.
+            // List the bases first: one that is started and finished while the points are read must not look abandoned.
             let mut bases = self.store.list_dirs(names::BASES).await?;
             bases.retain(|id| names::time_of(id).is_some());
-            let survey = self.survey(cutoff).await?;
-            let oldest_kept = survey.kept.values().min_by_key(|point| &point.id).cloned();
+            let retained = self.retained_bases(cutoff).await?;
+            let oldest_kept = retained.kept.values().min_by_key(|point| &point.id).cloned();
             let pruned = Pruned { oldest_kept, ..Pruned::default() };
             let mut pruner = Pruner { repository: self, options, progress, pruned };
             pruner.delete_points(cutoff).await?;
-            pruner.delete_bases(&survey, &bases).await?;
-            match self.log_starts(&survey).await {
+            pruner.delete_bases(&retained, &bases).await?;
+            match self.log_starts(&retained).await {
                 Ok(starts) => pruner.delete_log(starts).await?,
                 Err(error @ Error::Store(_)) => return Err(error),
                 Err(error) => pruner.pruned.log_kept_because = Some(error.to_string()),
@@ -165,22 +165,22 @@ impl Repository {
         Ok((!is_restorable).then(|| verified.faults.pop().unwrap_or_else(unknown)))
     }
 
-    async fn survey(&self, cutoff: UnixNanos) -> Result<Survey, Error> {
-        let (mut survey, mut points) = (Survey::default(), self.points());
+    async fn retained_bases(&self, cutoff: UnixNanos) -> Result<RetainedBases, Error> {
+        let (mut retained, mut points) = (RetainedBases::default(), self.points());
         while let Some(point) = points.try_next().await? {
-            survey.finished.insert(point.base_id.clone());
+            retained.finished.insert(point.base_id.clone());
             if point.time >= cutoff {
-                survey.kept.entry(point.base_id.clone()).or_insert(point);
+                retained.kept.entry(point.base_id.clone()).or_insert(point);
             }
         }
-        Ok(survey)
+        Ok(retained)
     }
 
     /// Returns, for each group, the index after which the kept points need its log. The groups whose whole log
     /// they need are left out.
-    async fn log_starts(&self, survey: &Survey) -> Result<BTreeMap<u64, u64>, Error> {
+    async fn log_starts(&self, retained: &RetainedBases) -> Result<BTreeMap<u64, u64>, Error> {
         let mut starts: Option<BTreeMap<u64, u64>> = None;
-        for point in survey.kept.values() {
+        for point in retained.kept.values() {
             if point.is_inconsistent {
                 continue;
             }
@@ -215,13 +215,13 @@ impl Pruner<'_> {
         Ok(())
     }
 
-    async fn delete_bases(&mut self, survey: &Survey, bases: &[String]) -> Result<(), Error> {
+    async fn delete_bases(&mut self, retained: &RetainedBases, bases: &[String]) -> Result<(), Error> {
         // A recovered base says nothing about whether the cluster is still working on an earlier one.
-        let is_recovered = |id: &String| survey.kept.get(id).is_some_and(|point| point.is_inconsistent);
+        let is_recovered = |id: &String| retained.kept.get(id).is_some_and(|point| point.is_inconsistent);
         let newest = bases.iter().rfind(|id| !is_recovered(id));
         for id in bases {
-            let is_finished = survey.finished.contains(id);
-            if survey.kept.contains_key(id) || (!is_finished && (Some(id) == newest || self.is_recent(id).await?)) {
+            let is_finished = retained.finished.contains(id);
+            if retained.kept.contains_key(id) || (!is_finished && (Some(id) == newest || self.is_recent(id).await?)) {
                 continue;
             }
             let objects = self.repository.objects(&names::base_dir(id), None);

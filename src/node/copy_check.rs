@@ -58,7 +58,7 @@ pub struct CopyCheck {
 }
 
 /// The probe result for each address.
-type Survey = BTreeMap<String, ProbeResult>;
+type ProbeResults = BTreeMap<String, ProbeResult>;
 
 /// The state of this process, which determines how much evidence is needed to stop it.
 #[derive(Debug, Clone, Default)]
@@ -87,19 +87,19 @@ impl CopyCheck {
     /// node that was removed.
     pub async fn before_start(&mut self) -> anyhow::Result<()> {
         loop {
-            let survey = self.survey(false).await;
+            let results = self.probe_all(false).await;
             for seed in &self.seeds {
-                if let Some(ProbeResult::Refused { code: Refusal::AnotherCluster, message, .. }) = survey.get(seed) {
+                if let Some(ProbeResult::Refused { code: Refusal::AnotherCluster, message, .. }) = results.get(seed) {
                     bail!("the data directory belongs to a different cluster than the seed {seed}: {message}");
                 }
             }
-            if let Some(reason) = self.exit_reason(&survey, false) {
+            if let Some(reason) = self.exit_reason(&results, false) {
                 bail!(reason);
             }
             let local_state = self.local_state(false);
-            let unsure = local_state.moving_from.filter(|_| local_state.others > 0 && !saw_exit(&survey));
+            let unsure = local_state.moving_from.filter(|_| local_state.others > 0 && !saw_exit(&results));
             let is_late = self.started.elapsed() >= FORMER_ADDRESS_WAIT;
-            match unsure.as_ref().and_then(|former| Some((former, survey.get(former)?))) {
+            match unsure.as_ref().and_then(|former| Some((former, results.get(former)?))) {
                 Some((former, ProbeResult::Hung)) if is_late => bail!(self.exit_message(&format!(
                     "its former address {former} accepts connections but does not respond, so the node may be paused \
                      there. If this directory was moved, stop the process that listens at {former}"
@@ -119,8 +119,8 @@ impl CopyCheck {
             if is_established {
                 self.peers.settle_address();
             }
-            let survey = self.survey(is_established).await;
-            if let Some(reason) = self.exit_reason(&survey, health.is_caught_up()) {
+            let results = self.probe_all(is_established).await;
+            if let Some(reason) = self.exit_reason(&results, health.is_caught_up()) {
                 // The receiver is gone if the node is already stopping.
                 drop(fatal.send(FatalError::other(reason)));
                 return;
@@ -142,7 +142,7 @@ impl CopyCheck {
         members
     }
 
-    async fn survey(&self, is_established: bool) -> Survey {
+    async fn probe_all(&self, is_established: bool) -> ProbeResults {
         let (own, members) = (self.peers.own_addresses(), self.members());
         let is_alone = members.is_empty();
         let missing = members.into_iter().filter(|(node_id, _)| !self.peers.heard_lately(*node_id));
@@ -170,26 +170,27 @@ impl CopyCheck {
             (address, found)
         };
         let mut probes: FuturesUnordered<_> = addresses.into_iter().map(probe).collect();
-        let mut survey = Survey::new();
+        let mut results = ProbeResults::new();
         while let Some((address, found)) = probes.next().await {
-            survey.insert(address, found);
-            let only_former_left = probes.len() == 1 && moving_from.as_ref().is_some_and(|at| !survey.contains_key(at));
-            if only_former_left && saw_exit(&survey) {
+            results.insert(address, found);
+            let only_former_left =
+                probes.len() == 1 && moving_from.as_ref().is_some_and(|at| !results.contains_key(at));
+            if only_former_left && saw_exit(&results) {
                 break;
             }
         }
-        survey
+        results
     }
 
-    /// Returns the message with which this process must exit, if the survey shows that it is a copy, that its node was
+    /// Returns the message with which this process must exit, if the probes show that it is a copy, that its node was
     /// removed, or that it does not support the cluster's feature level.
-    fn exit_reason(&mut self, survey: &Survey, is_established: bool) -> Option<String> {
+    fn exit_reason(&mut self, results: &ProbeResults, is_established: bool) -> Option<String> {
         // The cluster cannot have moved beyond an established process, so only an upgraded copy would reject that.
-        if !is_established && let Some(reason) = level_rejection(survey) {
+        if !is_established && let Some(reason) = level_rejection(results) {
             return Some(reason);
         }
         let is_refused = |why: Refusal| {
-            survey.values().any(|found| matches!(found, ProbeResult::Refused { code, .. } if *code == why))
+            results.values().any(|found| matches!(found, ProbeResult::Refused { code, .. } if *code == why))
         };
         // An established node may be serving its own removal. The reconciler stops it afterwards.
         if !is_established && is_refused(Refusal::Removed) {
@@ -197,7 +198,7 @@ impl CopyCheck {
         }
         let is_running = is_refused(Refusal::Running);
         self.running_since = is_running.then(|| self.running_since.unwrap_or_else(Instant::now));
-        evidence(survey, &self.local_state(is_established)).map(|evidence| self.exit_message(&evidence))
+        evidence(results, &self.local_state(is_established)).map(|evidence| self.exit_message(&evidence))
     }
 
     fn local_state(&self, is_established: bool) -> LocalState {
@@ -223,13 +224,13 @@ impl CopyCheck {
 
 /// Returns whether a member saw this node's previous process exit. If so, that process cannot still be running at the
 /// former address.
-fn saw_exit(survey: &Survey) -> bool {
-    survey.values().any(|found| matches!(found, ProbeResult::Accepted { saw_exit: true, .. }))
+fn saw_exit(results: &ProbeResults) -> bool {
+    results.values().any(|found| matches!(found, ProbeResult::Accepted { saw_exit: true, .. }))
 }
 
 /// Returns the message of a member that rejects this process because of its feature levels, if there is one.
-fn level_rejection(survey: &Survey) -> Option<String> {
-    survey.values().find_map(|found| match found {
+fn level_rejection(results: &ProbeResults) -> Option<String> {
+    results.values().find_map(|found| match found {
         ProbeResult::Refused { node_id, code: Refusal::FeatureLevel, message } => {
             Some(format!("node {node_id} rejects this node: {message}"))
         }
@@ -237,11 +238,11 @@ fn level_rejection(survey: &Survey) -> Option<String> {
     })
 }
 
-/// Returns the evidence in `survey`, if any, that requires a process in this state to exit.
-fn evidence(survey: &Survey, local_state: &LocalState) -> Option<String> {
+/// Returns the evidence in `results`, if any, that requires a process in this state to exit.
+fn evidence(results: &ProbeResults, local_state: &LocalState) -> Option<String> {
     let mut is_accepted = local_state.reachable > 0;
     let mut refusals = BTreeMap::new();
-    for (address, found) in survey {
+    for (address, found) in results {
         match found {
             ProbeResult::Duplicate { is_older, is_connected }
                 if local_state.moving_from.as_ref() == Some(address) || (*is_older && *is_connected) =>
@@ -285,8 +286,8 @@ mod tests {
     use super::*;
 
     fn must_exit(local_state: &LocalState, found: &[ProbeResult]) -> bool {
-        let survey = ["former", "two", "three"].into_iter().map(str::to_string).zip(found.iter().cloned()).collect();
-        evidence(&survey, local_state).is_some()
+        let results = ["former", "two", "three"].into_iter().map(str::to_string).zip(found.iter().cloned()).collect();
+        evidence(&results, local_state).is_some()
     }
 
     fn refused(node_id: u64, code: Refusal) -> ProbeResult {

@@ -8,7 +8,7 @@
 //! 1. every seed has responded that it is in no cluster, because silence never means empty;
 //! 2. at least the expected number of them want to create one, with the same settings and, if they were
 //!    restored, from the same point (these are the *candidates*);
-//! 3. each candidate reports that its own seeds lead to exactly these candidates (`survey.rs`);
+//! 3. each candidate reports that its own seeds lead to exactly these candidates (`seed_answers.rs`);
 //! 4. no member of another cluster calls them (`second_cluster.rs`), as one does if all seeds have lost their disks;
 //! 5. the first candidate by name has made, and then collected from all others, a durable *promise* (`applicant.rs`).
 //!
@@ -24,7 +24,7 @@
 //! | the founder is wiped, and another node has its cluster | that node does not promise; the founder is replaced |
 
 mod applicant;
-mod survey;
+mod seed_answers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ use tokio::time::{Instant, sleep};
 pub(super) use self::applicant::Applicant;
 use bristlecone_transport::PeerError;
 
-use self::survey::{Answer, Survey};
+use self::seed_answers::{Answer, SeedAnswers};
 use super::bootstrap::Newcomer;
 use super::joins::JoinHandler;
 use super::restore::first_start;
@@ -102,28 +102,28 @@ impl Discovery<'_> {
         let Newcomer { config, peers, ports, .. } = self.node;
         let seeds = ports.given_seed().map_or_else(|| config.role.seeds().to_vec(), |seed| vec![seed]);
         let lookups = join_all(seeds.iter().map(|seed| peers.resolve(seed, LOOKUP_WAIT))).await;
-        let mut survey = Survey::default();
+        let mut answers = SeedAnswers::default();
         for (seed, lookup) in seeds.iter().zip(lookups) {
             let addresses = lookup.unwrap_or_else(|error| {
-                survey.record(seed, seed, Answer::Silent(error.to_string()));
+                answers.record(seed, seed, Answer::Silent(error.to_string()));
                 Vec::new()
             });
             // Ask one at a time. If the seeds were in different clusters, each would otherwise add this node.
             for address in addresses {
                 match self.join(&address).await? {
                     Ok(reply) => return Ok(Some(Found::Cluster(Box::new(reply)))),
-                    Err(answer) => survey.record(seed, &address, answer),
+                    Err(answer) => answers.record(seed, &address, answer),
                 }
             }
         }
         let reason = match self.applicant.settings {
-            Some(settings) => match self.agree(settings, &survey).await {
+            Some(settings) => match self.agree(settings, &answers).await {
                 Ok(candidates) => return Ok(Some(Found::Candidates(settings, candidates))),
                 Err(reason) => reason,
             },
             None => "no seed has accepted it".to_string(),
         };
-        self.report(&reason, &survey.describe(&self.applicant.candidate.key));
+        self.report(&reason, &answers.describe(&self.applicant.candidate.key));
         Ok(None)
     }
 
@@ -169,15 +169,15 @@ impl Discovery<'_> {
     }
 
     /// Returns the first members if this node must create the cluster now, and otherwise the reason to wait.
-    async fn agree(&mut self, settings: BootstrapSettings, survey: &Survey) -> Result<Vec<Candidate>, String> {
+    async fn agree(&mut self, settings: BootstrapSettings, answers: &SeedAnswers) -> Result<Vec<Candidate>, String> {
         let me = &self.applicant.candidate;
-        let candidates = survey.candidates(me, settings);
+        let candidates = answers.candidates(me, settings);
         self.applicant.set_reached(candidates.as_deref().unwrap_or_default()).await;
         let candidates = candidates?;
         if candidates.len() >= settings.expect as usize {
             first_start::check_replicas(&self.applicant.restored_shards, &candidates, settings)?;
         }
-        survey.check_agreement(me, settings, &candidates)?;
+        answers.check_agreement(me, settings, &candidates)?;
         // A node that has been called does not promise. Count from now, because names may have only begun to resolve.
         if second_cluster::may_be_called(self.node)
             && self.agreed_at.get_or_insert_with(Instant::now).elapsed() < LISTEN_TIME
@@ -187,7 +187,7 @@ impl Discovery<'_> {
         let promise = Promise { candidates };
         let promises = self.applicant.promise(promise.clone()).await?;
         for other in promise.candidates.iter().filter(|other| other.key != me.key) {
-            let address = survey.address_of(&other.key).unwrap_or_default();
+            let address = answers.address_of(&other.key).unwrap_or_default();
             match self.call(address, request::Kind::Promise(promise.clone())).await {
                 Ok(response::Kind::Done(_)) => {}
                 Ok(_) => return Err(format!("{address} sent an unexpected response")),

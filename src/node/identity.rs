@@ -30,7 +30,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, Repair, RestoredData};
 use bristlecone_proto::{FeatureLevels, Message};
-use bristlecone_storage::log::{Log, is_log_file, mark_path};
+use bristlecone_storage::log::{Log, is_log_file, sync_watermark_path};
 use bristlecone_storage::planted;
 use bristlecone_storage::state::is_store_file;
 use bristlecone_storage::vfs::{FileType, Vfs, create_temporary, read_head};
@@ -426,7 +426,7 @@ impl DataDir {
              from it"
         );
         self.remove_own_files(&self.log(), is_log_file)?;
-        self.remove(&mark_path(&self.log()))
+        self.remove(&sync_watermark_path(&self.log()))
     }
 
     fn require_complete(&self, restored: &RestoredData) -> anyhow::Result<()> {
@@ -461,7 +461,7 @@ impl DataDir {
         for (dir, is_own) in self.data_dirs() {
             self.remove_own_files(&dir, is_own)?;
         }
-        self.remove(&mark_path(&self.log()))
+        self.remove(&sync_watermark_path(&self.log()))
     }
 
     fn remove_own_files(&self, dir: &Path, is_own: IsOwnName) -> io::Result<()> {
@@ -487,11 +487,11 @@ impl DataDir {
                 bail!(self.foreign_file_error(&dir.join(name)));
             }
         }
-        let mark = mark_path(&self.log());
+        let watermark = sync_watermark_path(&self.log());
         ensure!(
-            self.vfs.file_type(&mark)?.is_none(),
+            self.vfs.file_type(&watermark)?.is_none(),
             "{} is left from a node whose identity file and log are gone: {REPLACE_ADVICE}",
-            mark.display()
+            watermark.display()
         );
         Ok(())
     }
@@ -645,7 +645,7 @@ mod tests {
         let [first, second] = [1, 2].map(|bits| uuid::Uuid::from_u128(bits).to_string());
         for (role, key) in [(join_role(), first.as_str()), (join_role(), second.as_str()), (bootstrap_role(), "")] {
             dir.prepare(&role, key).expect("ready");
-            vfs.open(&mark_path(&dir.log()), Open::CreateNew).expect("the last one was removed");
+            vfs.open(&sync_watermark_path(&dir.log()), Open::CreateNew).expect("the last one was removed");
             vfs.create_dir_all(&dir.state()).expect("room");
             vfs.sync_dir(Path::new("/data")).expect("room");
             vfs.open(&dir.state().join("CURRENT"), Open::CreateNew).expect("the last one was removed");

@@ -363,7 +363,7 @@ async fn open_log(
     let dir = env.log_dir(config);
     let expect = match startup {
         bootstrap::Startup { is_new: true, .. } => Expect::Nothing,
-        startup if startup.identity.log_tracked => Expect::LogAndMark,
+        startup if startup.identity.log_tracked => Expect::LogAndWatermark,
         _ => Expect::Log,
     };
     let log = Log::open_expecting(Arc::clone(&env.vfs), dir, expect, options, &env.tasks, &*env.entropy).await;

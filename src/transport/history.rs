@@ -11,10 +11,10 @@
 //! - A rejected handshake changes no state.
 //!
 //! The history is stored in the Raft log, so it cannot be rolled back independently of the log. It uses pseudo-groups:
-//! group ids that no real group has. A pseudo-group has no entries, and keeps its data in the two *marks* that the log
-//! stores for each group, the vote and the committed mark:
+//! group ids that no real group has. A pseudo-group has no entries, and keeps its data in the two values that the log
+//! stores for each group, the vote and the commit position:
 //! ```text
-//! group             vote                          committed mark
+//! group             vote                          commit position
 //! ADDRESSES         this node's settled address   its previous address
 //! OWN_RUNS + slot   record.NodeRun
 //! PEERS + node id   record.NodeRuns               the peer's address
@@ -42,7 +42,7 @@ use super::runs::{self, Conflict};
 
 /// How many runs of this node are kept, including the current one.
 pub(super) const OWN_RUNS_MAX: usize = 64;
-/// How many runs of each peer are kept. They must fit in one mark of the log.
+/// How many runs of each peer are kept. They must fit in one vote record of the log.
 pub(super) const PEER_RUNS_MAX: usize = 4;
 /// How many peers one message reports on. The report must fit in a Hello.
 pub(super) const PEERS_REPORTED_MAX: usize = 100;

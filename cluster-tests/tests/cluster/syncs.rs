@@ -61,7 +61,7 @@ async fn nodes_and_commands_sync_what_they_write() {
 /// Returns the changes that a thread did not sync before it went on to something else.
 fn missing_syncs(calls: &[Call]) -> Vec<String> {
     let is_synced = |call: &Call, earlier: &[Call], later: &[Call]| match call.kind {
-        // This mark must never be ahead of the manifest.
+        // This watermark must never be ahead of the manifest.
         Kind::Write if call.path.ends_with("/manifest.mark") => {
             earlier.iter().rev().take(2).any(|before| before.kind == Kind::Sync && before.path.contains("/MANIFEST-"))
         }
@@ -138,7 +138,7 @@ impl Call {
         (path.contains("/state/") && kind != Kind::Rename)
             // A restart discards snapshots. Received chunks are synced only so that they do not delay the log's syncs.
             || (path.contains("/snapshots/") && !(path.contains("/in-") && kind == Kind::Write))
-            // The log's mark may lag. Spare segments and ingested files may come back.
+            // The log's watermark may lag. Spare segments and ingested files may come back.
             || (path.ends_with("/log.mark") && kind == Kind::Write)
             || ((path.contains("/log/") || path.ends_with(".sst")) && kind == Kind::Delete)
     }

@@ -166,7 +166,7 @@ impl BackupAgent {
     async fn handle(&self, call: call::Kind) -> Result<Reply> {
         let mut reply = Reply::default();
         match call {
-            call::Kind::Survey(survey) => reply.groups = self.survey(survey.confirm).await,
+            call::Kind::ListLedGroups(list) => reply.groups = self.list_led_groups(list.confirm).await,
             call::Kind::CloseGates(pause) => self.close_gates(&pause)?,
             call::Kind::OpenGates(release) => reply.groups = self.open_gates(&release).await?,
             call::Kind::ShipLog(ship) => reply.shipped = Some(self.ship_log(ship).await?),

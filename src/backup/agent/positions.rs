@@ -19,15 +19,15 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 impl BackupAgent {
     /// Returns the groups that could be paused now. With `confirm`, each position includes every write that was
     /// acknowledged before the call.
-    pub(super) async fn survey(&self, confirm: bool) -> Vec<LedGroup> {
+    pub(super) async fn list_led_groups(&self, confirm: bool) -> Vec<LedGroup> {
         let led = self.ctx.groups.list().into_iter().filter(|group| group.leadership().borrow().is_local);
-        let surveyed = led.map(|group| async move {
+        let described = led.map(|group| async move {
             if confirm {
                 group.read_barrier().await.ok()?;
             }
             Some(self.describe_group(&group, group.settled_position()?))
         });
-        join_all(surveyed).await.into_iter().flatten().collect()
+        join_all(described).await.into_iter().flatten().collect()
     }
 
     pub(super) fn close_gates(&self, pause: &CloseGates) -> Result<()> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bristlecone_proto::backup::{NodeReport, Probe, Reply, call};
 use tokio::time::{Instant, sleep};
 
-use super::survey::replicas;
+use super::leader_reports::replicas;
 use super::{Attempt, Session, Step, UPLOAD_TIMEOUT};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);

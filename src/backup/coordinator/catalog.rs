@@ -19,7 +19,7 @@ use bristlecone_proto::backup::{
 use bristlecone_raft::FIRST_INDEX;
 use bristlecone_storage::runtime::UnixNanos;
 
-use super::survey::Positions;
+use super::leader_reports::Positions;
 use crate::Inventory;
 
 const SECOND: UnixNanos = 1_000_000_000;

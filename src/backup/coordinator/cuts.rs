@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A pause lasts for one round trip to the slowest leader (`bristlecone_raft`, `gate.rs`). None is attempted unless a
-//! survey has just found a leader for every group, quickly enough. Each miss allows a longer pause, so that a busy
+//! round of reports has just found a leader for every group, quickly enough. Each miss allows a longer pause, so that a busy
 //! cluster still gets its restore points, and each failed pause doubles the backoff before the next attempt. The limit
 //! that worked is kept until the leaders respond much faster. An idle cluster is paused only to end a run or a base.
 //!
@@ -23,7 +23,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::catalog::{Catalog, Cut};
-use super::survey::{self, Positions, Survey};
+use super::leader_reports::{self, Consistency, LeaderReports, Positions};
 use super::{Attempt, Session, Step};
 use crate::plan::check_slots;
 
@@ -39,7 +39,7 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 struct Misses {
     /// How often the limit of a pause is doubled, because a leader responded too slowly.
-    slow_surveys: u32,
+    slow_reports: u32,
     /// The pauses that have failed since the last cut.
     failed_pauses: u32,
 }
@@ -59,7 +59,7 @@ impl Session<'_> {
             if outcome == Ok(Round::Repeat) {
                 continue;
             }
-            // Between runs, the survey only decides whether the log is still worth keeping.
+            // Between runs, the reports only decide whether the log is still worth keeping.
             let is_needed = self.read(|catalog| catalog.is_active(&state, self.now()));
             if !self.note(Step::Cut, if is_needed { outcome.map(drop) } else { Ok(()) }) {
                 let failures = if misses.failed_pauses > failed_before { misses.failed_pauses } else { 1 };
@@ -85,8 +85,8 @@ impl Session<'_> {
         if !self.clocks.is_trusted() {
             return Err("the clock of the coordinating node differs from the other members' clocks".to_string());
         }
-        let survey = self.survey(false).await?;
-        self.plan(state, &survey)?;
+        let reports = self.leader_reports(Consistency::Local).await?;
+        self.plan(state, &reports)?;
         let (run, must_cut, has_base) = self.read(|catalog| {
             (
                 catalog.run_to_end(state, self.now()),
@@ -94,16 +94,16 @@ impl Session<'_> {
                 catalog.newest_base().is_some(),
             )
         });
-        let wants_cut = must_cut || (is_continuous(state) && has_base && !self.confirm_idle(&survey).await?);
+        let wants_cut = must_cut || (is_continuous(state) && has_base && !self.confirm_idle(&reports).await?);
         if !wants_cut {
             return Ok(Round::Done);
         }
-        let (limit_max, (node, took)) = (self.agent.settings().gate_timeout(), survey.slowest);
+        let (limit_max, (node, took)) = (self.agent.settings().gate_timeout(), reports.slowest);
         let limit = misses.pause_limit(limit_max, self.agent.context().peers.longest_round_trip());
         if took > limit / 2 {
             if limit < limit_max {
-                // Not a failure: a second survey tells a distant leader from one that is about to stall.
-                misses.slow_surveys += 1;
+                // Not a failure: a second round of reports tells a distant leader from one that is about to stall.
+                misses.slow_reports += 1;
                 return Ok(Round::Repeat);
             }
             return Err(format!(
@@ -114,7 +114,7 @@ impl Session<'_> {
             ));
         }
         let meta_changes = self.meta_changes();
-        let closed = self.close_all(&survey, limit).await;
+        let closed = self.close_all(&reports, limit).await;
         let (time, groups) = closed.inspect_err(|_| misses.failed_pauses = misses.failed_pauses.saturating_add(1))?;
         misses.note_cut(took, limit);
         if check_slots(groups.values()).is_err() {
@@ -125,20 +125,20 @@ impl Session<'_> {
     }
 
     /// Gives up a log that costs too much, and starts a new base if one is needed.
-    fn plan(&self, state: &State, survey: &Survey) -> Attempt {
-        let (now, positions) = (self.now(), survey.positions());
+    fn plan(&self, state: &State, reports: &LeaderReports) -> Attempt {
+        let (now, positions) = (self.now(), reports.positions());
         let (view, bytes_max) = (self.agent.context().meta.view(), self.agent.settings().unshipped_bytes_max);
         self.update(|catalog| {
             if !catalog.has_chain() {
                 return;
             }
             catalog.add_children(&positions);
-            if survey.unshipped_bytes_per_node(&view) > bytes_max {
+            if reports.unshipped_bytes_per_node(&view) > bytes_max {
                 catalog.break_chain(
                     state,
                     &format!("the unstored log exceeded bristlecone.backupMaxUnshippedBytes ({bytes_max})"),
                 );
-            } else if !is_continuous(state) && catalog.is_log_useless(state, survey.unshipped_bytes(), now) {
+            } else if !is_continuous(state) && catalog.is_log_useless(state, reports.unshipped_bytes(), now) {
                 catalog.break_chain(state, "the next backup will store a new base");
             }
         });
@@ -154,17 +154,17 @@ impl Session<'_> {
     }
 
     /// Returns whether the newest cut still has every acknowledged write, and records that if so.
-    async fn confirm_idle(&self, survey: &Survey) -> Attempt<bool> {
-        let is_unchanged = |survey: &Survey| {
+    async fn confirm_idle(&self, reports: &LeaderReports) -> Attempt<bool> {
+        let is_unchanged = |reports: &LeaderReports| {
             // The view is only known to be current if this node has passed the meta group's barrier itself.
-            survey.leader(META_GROUP) == Some(self.agent.context().me)
-                && self.read(|catalog| catalog.is_unchanged(&survey.positions(), self.meta_changes()))
+            reports.leader(META_GROUP) == Some(self.agent.context().me)
+                && self.read(|catalog| catalog.is_unchanged(&reports.positions(), self.meta_changes()))
         };
-        if !is_unchanged(survey) {
+        if !is_unchanged(reports) {
             return Ok(false);
         }
         let time = self.now();
-        let is_idle = is_unchanged(&self.survey(true).await?);
+        let is_idle = is_unchanged(&self.leader_reports(Consistency::Linearizable).await?);
         if is_idle {
             self.update(|catalog| catalog.note_idle(time));
         }
@@ -179,11 +179,11 @@ impl Session<'_> {
     }
 
     /// Returns a time at which all groups were paused, and their positions at that time.
-    async fn close_all(&self, survey: &Survey, limit: Duration) -> Attempt<(UnixNanos, Positions)> {
+    async fn close_all(&self, reports: &LeaderReports, limit: Duration) -> Attempt<(UnixNanos, Positions)> {
         if planted!(PointWithoutGates) {
-            return Ok((self.now(), survey.positions()));
+            return Ok((self.now(), reports.positions()));
         }
-        let (id, leaders) = (self.agent.context().entropy.next() as u64, survey.by_leader());
+        let (id, leaders) = (self.agent.context().entropy.next() as u64, reports.by_leader());
         let wire_limit = i64::try_from(limit.as_nanos()).ok().map(duration);
         let pauses = leaders.clone().into_iter().map(|(node, group_ids)| {
             self.ask(
@@ -200,8 +200,8 @@ impl Session<'_> {
         });
         let reopened = join_all(releases).await;
         let replies = closed.into_iter().chain(reopened).collect::<Attempt<Vec<_>>>()?;
-        let positions = survey::positions(replies.iter().flat_map(|reply| &reply.groups));
-        if !positions.keys().eq(survey.positions().keys()) {
+        let positions = leader_reports::positions(replies.iter().flat_map(|reply| &reply.groups));
+        if !positions.keys().eq(reports.positions().keys()) {
             return Err("a replica was removed during the pause".to_string());
         }
         Ok((time, positions))
@@ -209,15 +209,15 @@ impl Session<'_> {
 }
 
 impl Misses {
-    /// Records a cut within `limit`, whose survey `took` this long.
+    /// Records a cut within `limit`, whose leader reports `took` this long.
     fn note_cut(&mut self, took: Duration, limit: Duration) {
         self.failed_pauses = 0;
-        self.slow_surveys = self.slow_surveys.saturating_sub(u32::from(took < limit / 8));
+        self.slow_reports = self.slow_reports.saturating_sub(u32::from(took < limit / 8));
     }
 
     /// Returns how long the next attempt may pause the groups.
     fn pause_limit(&self, limit_max: Duration, farthest: RoundTrip) -> Duration {
-        let doublings = self.slow_surveys.saturating_add(self.failed_pauses).min(16);
+        let doublings = self.slow_reports.saturating_add(self.failed_pauses).min(16);
         limit_max.min((FIRST_PAUSE_LIMIT + farthest.allowance(Wait::BackupPause)) * (1 << doublings))
     }
 }
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn the_limit_that_worked_is_kept_until_the_leaders_are_faster() {
-        let (mut misses, max) = (Misses { slow_surveys: 2, failed_pauses: 0 }, Duration::from_secs(1));
+        let (mut misses, max) = (Misses { slow_reports: 2, failed_pauses: 0 }, Duration::from_secs(1));
         let limits = [120, 120, 1, 1, 1].map(|took_ms| {
             misses.note_cut(Duration::from_millis(took_ms), misses.pause_limit(max, RoundTrip::default()));
             misses.pause_limit(max, RoundTrip::default()).as_millis()
@@ -244,8 +244,8 @@ mod tests {
 
     #[test]
     fn each_miss_doubles_the_pause_up_to_its_limit() {
-        let limit_ms = |slow_surveys, failed_pauses, max_ms| {
-            Misses { slow_surveys, failed_pauses }
+        let limit_ms = |slow_reports, failed_pauses, max_ms| {
+            Misses { slow_reports, failed_pauses }
                 .pause_limit(Duration::from_millis(max_ms), RoundTrip::default())
                 .as_millis()
         };

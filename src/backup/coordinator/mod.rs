@@ -20,8 +20,8 @@ mod access;
 mod base;
 mod catalog;
 mod cuts;
+mod leader_reports;
 mod log;
-mod survey;
 mod upkeep;
 mod verify;
 
@@ -223,7 +223,7 @@ impl Session<'_> {
     async fn note_upload(&self, step: Step, outcome: Attempt) {
         if !self.note(step, outcome) {
             RETRY.begin().pause().await;
-            drop(self.survey(false).await);
+            drop(self.leader_reports(leader_reports::Consistency::Local).await);
         }
     }
 }

@@ -14,7 +14,7 @@ use bristlecone_proto::record::{Candidate, Promise, RestoredData};
 use bristlecone_storage::runtime::Tasks;
 use tokio::sync::Mutex;
 
-use super::survey::{is_same_machine, keys, name_of};
+use super::seed_answers::{is_same_machine, keys, name_of};
 use crate::bootstrap::Newcomer;
 use crate::config::{FIRST_MEMBERS_MAX, Role};
 use crate::identity::DataDir;

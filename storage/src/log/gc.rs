@@ -1,5 +1,5 @@
 //! Segment garbage collection: keeps a spare file ready, deletes surplus files and compacts sparse old segments.
-//! Also syncs the high-water mark, off the commit path.
+//! Also syncs the sync watermark, off the commit path.
 //!
 //! # Contract
 //! GC empties the oldest segment by copying its live entries to the head of the log in chunks, so that an idle group
@@ -9,11 +9,11 @@
 use std::time::Instant;
 
 use super::error::LogError;
-use super::mark::SYNC_EVERY;
 use super::read;
 use super::shared::Shared;
 use super::state::Phase;
-use super::writer::{segment_file_error, sync_mark};
+use super::sync_watermark::SYNC_EVERY;
+use super::writer::{flush_watermark, segment_file_error};
 
 /// Bytes relocated per batch. Kept small because the batch also carries writes that callers are waiting for.
 const CHUNK: usize = 256 << 10;
@@ -26,11 +26,11 @@ pub(super) fn run(shared: &Shared) {
 }
 
 fn run_loop(shared: &Shared) -> Result<(), LogError> {
-    let mut mark_due = Instant::now() + SYNC_EVERY;
-    while let Some(requested) = shared.wait_for_gc_request(mark_due) {
-        if Instant::now() >= mark_due || shared.mark.has_unsynced_segment() {
-            mark_due = Instant::now() + SYNC_EVERY;
-            sync_mark(shared)?;
+    let mut watermark_due = Instant::now() + SYNC_EVERY;
+    while let Some(requested) = shared.wait_for_gc_request(watermark_due) {
+        if Instant::now() >= watermark_due || shared.watermark.has_unsynced_segment() {
+            watermark_due = Instant::now() + SYNC_EVERY;
+            flush_watermark(shared)?;
         }
         if requested {
             prepare(shared)?;
@@ -43,8 +43,8 @@ fn run_loop(shared: &Shared) -> Result<(), LogError> {
 /// Runs one GC pass. In single-threaded mode there is no GC thread to create spare files in advance, so segment files
 /// are created on demand.
 pub(super) fn run_once(shared: &Shared) -> Result<(), LogError> {
-    if shared.mark.has_unsynced_segment() {
-        sync_mark(shared)?;
+    if shared.watermark.has_unsynced_segment() {
+        flush_watermark(shared)?;
     }
     let is_short = is_disk_short(shared);
     shared.state.lock().segments.is_disk_short = is_short;

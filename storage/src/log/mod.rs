@@ -9,7 +9,7 @@
 //! - The first failed write or sync stops the log permanently. Every pending and later callback receives the error,
 //!   nothing is retried, and the [`Log::on_poisoned`] hooks are called.
 //! - Acknowledged data is never dropped silently. If it cannot be read back, opening or reading the log fails with
-//!   [`LogError::Corrupt`]. A high-water mark (`mark`) extends this guarantee to the tail of the log.
+//!   [`LogError::Corrupt`]. A sync watermark (`sync_watermark`) extends this guarantee to the tail of the log.
 //! - Only one `Log` may use a directory. Its owner must hold the lock on the data directory.
 //!
 //! # Design
@@ -31,13 +31,13 @@
 //! | a batch is written | the whole batch in the page cache | `recover` rewrites and syncs it before using it |
 //! | a sync fails | clean pages that may not be on disk | same as above |
 //! | a sync, before the callbacks | the batch | the caller finds it in the log |
-//! | the high-water mark is written but not synced | that mark or an earlier one | the log extends at least that far |
+//! | the sync watermark is written but not synced | that watermark or an earlier one | the log extends at least that far |
 //! | part of a new segment file is created | a `*.new` file | removed on open |
 //! | a new segment file is renamed | a blank file, or none | used as a spare |
-//! | part of a segment's first batch is written | a torn batch | the file is marked blank and used as a spare |
+//! | part of a segment's first batch is written | a torn batch | the file is recorded blank and used as a spare |
 //! | entries are relocated but not synced | the entries at their old locations | nothing has been freed yet |
 //! | entries are relocated and synced | the entries at both locations | the later record wins |
-//! | a segment is marked free but not synced | the whole segment | its file is not reused before that sync |
+//! | a segment is recorded free but not synced | the whole segment | its file is not reused before that sync |
 //! | that record is synced | a file with stale batches | used as a spare; the log starts after it |
 //! | any step of recovery | the same data as before | the next open repeats the step |
 
@@ -47,7 +47,6 @@ mod files;
 mod gc;
 mod group;
 mod index;
-mod mark;
 mod options;
 mod read;
 mod reader;
@@ -59,6 +58,7 @@ mod sector;
 mod segments;
 mod shared;
 mod state;
+mod sync_watermark;
 mod writer;
 
 #[cfg(test)]
@@ -75,15 +75,15 @@ use bytes::Bytes;
 
 pub use error::{Corruption, LogError};
 pub use files::is_log_file;
-pub use mark::mark_path;
 pub use options::LogOptions;
 pub use reader::LogReader;
+pub use sync_watermark::sync_watermark_path;
 
 use self::files::Files;
-use self::mark::Mark;
 use self::recover::Recovered;
 use self::shared::Shared;
 use self::state::{Phase, State};
+use self::sync_watermark::SyncWatermark;
 use crate::runtime::{Entropy, Tasks};
 use crate::vfs::{Open, Vfs};
 
@@ -95,10 +95,10 @@ pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 pub enum Expect {
     /// The log may be new.
     Nothing,
-    /// A log, possibly written by a version that kept no high-water mark.
+    /// A log, possibly written by a version that kept no sync watermark.
     Log,
-    /// A log and its high-water mark.
-    LogAndMark,
+    /// A log and its sync watermark.
+    LogAndWatermark,
 }
 
 /// A log entry of one Raft group.
@@ -208,17 +208,17 @@ impl Log {
             .blocking(move || {
                 let open_error = |error: std::io::Error| LogError::opening(&dir, &error);
                 let (files, found) = Files::open(Arc::clone(&vfs), dir.clone()).map_err(open_error)?;
-                let path = mark_path(&dir);
-                let marked = mark::read(&*vfs, &path, Open::Existing, expect == Expect::LogAndMark)?;
+                let path = sync_watermark_path(&dir);
+                let recorded = sync_watermark::read(&*vfs, &path, Open::Existing, expect == Expect::LogAndWatermark)?;
                 let Recovered { state, position } =
-                    recover::recover(&files, found, marked.as_ref(), expect, options.bounded())?;
-                let mark = Mark::store(&*vfs, path.clone(), &position, marked.is_some());
-                let mark = mark.map_err(|error| LogError::opening(&path, &error))?;
+                    recover::recover(&files, found, recorded.as_ref(), expect, options.bounded())?;
+                let watermark = SyncWatermark::store(&*vfs, path.clone(), &position, recorded.is_some());
+                let watermark = watermark.map_err(|error| LogError::opening(&path, &error))?;
                 if state.head == 0 {
                     // Preallocate the first segment so that the first append does not wait for it.
                     files.prepare(state.options.segment_bytes).map_err(open_error)?;
                 }
-                Ok::<_, LogError>((Arc::new(Shared::new(state, files, mark, threads)), position))
+                Ok::<_, LogError>((Arc::new(Shared::new(state, files, watermark, threads)), position))
             })
             .await?;
         let created = {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::error::LogError;
 use super::files::Files;
 use super::state::State;
-use super::{GroupLog, LogEntry, mark, read, recover};
+use super::{GroupLog, LogEntry, read, recover, sync_watermark};
 use crate::vfs::{Open, Vfs};
 
 /// A log that is open for reading only.
@@ -28,9 +28,9 @@ impl LogReader {
     pub fn open(vfs: &Arc<dyn Vfs>, dir: &Path) -> Result<Self, LogError> {
         let found = Files::find(Arc::clone(vfs), dir.to_owned(), Open::ReadOnly);
         let (files, found) = found.map_err(|error| LogError::Open(error.to_string().into()))?;
-        let mark = mark::read(&**vfs, &mark::mark_path(dir), Open::ReadOnly, false);
-        let (state, lost_tail) = recover::inspect(&files, found, mark.as_ref().ok().and_then(Option::as_ref))?;
-        Ok(Self { dir: dir.to_owned(), state, lost_tail: lost_tail.map(LogError::from).or(mark.err()) })
+        let watermark = sync_watermark::read(&**vfs, &sync_watermark::sync_watermark_path(dir), Open::ReadOnly, false);
+        let (state, lost_tail) = recover::inspect(&files, found, watermark.as_ref().ok().and_then(Option::as_ref))?;
+        Ok(Self { dir: dir.to_owned(), state, lost_tail: lost_tail.map(LogError::from).or(watermark.err()) })
     }
 
     /// Returns why the log may end before entries that it acknowledged, or `None` if it is complete.

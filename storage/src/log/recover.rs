@@ -3,7 +3,7 @@
 //! # Contract
 //! - Every segment from the first live one to the last must exist. Each segment records where its predecessor ends.
 //!   [`super::scan`] determines where the last one ends.
-//! - The log must extend at least to its high-water mark ([`super::mark`]), and no spare file may hold a later batch.
+//! - The log must extend at least to its sync watermark ([`super::sync_watermark`]), and no spare file may hold a later batch.
 //! - A corruption error names the file that is corrupt or missing.
 //! - Nothing is written until the whole log has been read and verified.
 //! - The last batch is rewritten unchanged and synced. The previous process may have crashed before syncing it, or its
@@ -17,13 +17,13 @@ use super::Expect;
 use super::batch::{HEADER_BYTES, Header};
 use super::error::{Corruption, LogError};
 use super::files::{Files, SegmentFile};
-use super::mark::Position;
 use super::options::LogOptions;
 use super::record::Record;
 use super::replay::Replay;
 use super::scan::Scan;
 use super::sector::{self, SECTOR, Sector};
 use super::state::State;
+use super::sync_watermark::Position;
 use crate::planted;
 
 /// Bytes per read call when checking a spare file.
@@ -61,21 +61,21 @@ struct LastSegment {
 pub(super) fn recover(
     files: &Files,
     found: Vec<Arc<SegmentFile>>,
-    mark: Option<&Position>,
+    watermark: Option<&Position>,
     expect: Expect,
     options: LogOptions,
 ) -> Result<Recovered, LogError> {
     let (mut claims, mut spares) = classify_files(found)?;
     let (last, torn) = last_segment(&mut claims)?;
     if !planted!(LostTailAccepted) {
-        if let Some(mark) = mark {
-            check_mark(mark, last.as_ref(), &claims, files)?;
+        if let Some(watermark) = watermark {
+            check_watermark(watermark, last.as_ref(), &claims, files)?;
         }
         let next = last.as_ref().map_or(1, |last| last.scan.next_number());
         spares.iter().try_for_each(|spare| check_spare(spare, next))?;
     }
     let mut state = match &last {
-        Some(last) => read(&claims, last, options, files, mark)?,
+        Some(last) => read(&claims, last, options, files, watermark)?,
         None if expect == Expect::Nothing => State::new(options),
         None => return Err(corruption_in(files, None, 0, "all segments are missing".to_owned()).into()),
     };
@@ -109,20 +109,20 @@ pub(super) fn recover(
     Ok(Recovered { state, position })
 }
 
-/// Reads the log from `found` without writing. Also returns why the log may have lost its tail, if `mark` or a spare
+/// Reads the log from `found` without writing. Also returns why the log may have lost its tail, if `watermark` or a spare
 /// file shows that.
 pub(super) fn inspect(
     files: &Files,
     found: Vec<Arc<SegmentFile>>,
-    mark: Option<&Position>,
+    watermark: Option<&Position>,
 ) -> Result<(State, Option<Corruption>), Corruption> {
     let (mut claims, spares) = classify_files(found)?;
     let (last, _) = last_segment(&mut claims)?;
     let last = last.ok_or_else(|| corruption_in(files, None, 0, "all segments are missing".to_owned()))?;
-    let lost_tail = mark
-        .map_or(Ok(()), |mark| check_mark(mark, Some(&last), &claims, files))
+    let lost_tail = watermark
+        .map_or(Ok(()), |watermark| check_watermark(watermark, Some(&last), &claims, files))
         .and_then(|()| spares.iter().try_for_each(|spare| check_spare(spare, last.scan.next_number())));
-    let mut state = read(&claims, &last, LogOptions::default(), files, mark)?;
+    let mut state = read(&claims, &last, LogOptions::default(), files, watermark)?;
     attach(&mut state, claims.split_off(&last.first_live));
     Ok((state, lost_tail.err()))
 }
@@ -137,27 +137,33 @@ fn attach(state: &mut State, live: Claims) {
     }
 }
 
-/// Checks that the log contains every batch that the high-water mark records as synced.
-fn check_mark(mark: &Position, last: Option<&LastSegment>, claims: &Claims, files: &Files) -> Result<(), Corruption> {
+/// Checks that the log contains every batch that the sync watermark records as synced.
+fn check_watermark(
+    watermark: &Position,
+    last: Option<&LastSegment>,
+    claims: &Claims,
+    files: &Files,
+) -> Result<(), Corruption> {
     let (batch, hash_chain) =
         last.map_or((0, 0), |last| (last.scan.next_number() - 1, last.scan.hash_chain().unwrap_or(0)));
-    let offset = last.filter(|last| last.segment == mark.segment).map_or(0, |last| last.scan.end());
-    let corrupt = |what: String| Err(corruption_in(files, mark.file_of(mark.segment), offset, what));
-    if batch < mark.batch {
+    let offset = last.filter(|last| last.segment == watermark.segment).map_or(0, |last| last.scan.end());
+    let corrupt = |what: String| Err(corruption_in(files, watermark.file_of(watermark.segment), offset, what));
+    if batch < watermark.batch {
         return corrupt(format!(
             "batch {} was synced to this file, but the log ends at batch {batch}: the file was zeroed, truncated, \
              removed or replaced by an older copy",
-            mark.batch
+            watermark.batch
         ));
     }
-    if batch == mark.batch && hash_chain != mark.hash_chain {
+    if batch == watermark.batch && hash_chain != watermark.hash_chain {
         return corrupt(format!("batch {batch} differs from the one that was synced"));
     }
-    // After a power loss the mark may lag behind the log. A truncated file may therefore have lost synced batches even
+    // After a power loss the watermark may lag behind the log. A truncated file may therefore have lost synced batches even
     // if it still contains the marked batch.
-    match claims.get(&mark.segment).map(|claim| &claim.file) {
-        Some(file) if file.bytes < mark.segment_bytes => {
-            Err(file.corruption(file.bytes, &format!("the file was truncated: it had {} bytes", mark.segment_bytes)))
+    match claims.get(&watermark.segment).map(|claim| &claim.file) {
+        Some(file) if file.bytes < watermark.segment_bytes => {
+            Err(file
+                .corruption(file.bytes, &format!("the file was truncated: it had {} bytes", watermark.segment_bytes)))
         }
         Some(_) | None => Ok(()),
     }
@@ -254,7 +260,7 @@ fn read(
     last: &LastSegment,
     options: LogOptions,
     files: &Files,
-    mark: Option<&Position>,
+    watermark: Option<&Position>,
 ) -> Result<State, Corruption> {
     let mut replay = Replay::default();
     let mut before: Option<Scan> = None;
@@ -263,7 +269,7 @@ fn read(
         let claim = claims.get(&segment).ok_or_else(|| {
             corruption_in(
                 files,
-                mark.and_then(|mark| mark.file_of(segment)),
+                watermark.and_then(|watermark| watermark.file_of(segment)),
                 0,
                 format!("segment {segment} is missing"),
             )

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! Batch n + 1 is written only after batch n is synced, so only the last batch can be torn or unacknowledged. A tail
-//! that is lost entirely looks like the end of the log here; [`super::recover`] detects that case with the high-water
-//! mark. In the tables, n is the batch number expected at the current offset.
+//! that is lost entirely looks like the end of the log here; [`super::recover`] detects that case with the sync
+//! watermark. In the tables, n is the batch number expected at the current offset.
 //!
 //! | first sector | result |
 //! | --- | --- |

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use super::batch::Batch;
 use super::error::LogError;
 use super::files::Files;
-use super::mark::Mark;
 use super::options::LogOptions;
 use super::state::{Phase, State};
+use super::sync_watermark::SyncWatermark;
 
 /// Called when the log stops after an error.
 pub(super) type Hook = Box<dyn FnOnce(&LogError) + Send>;
@@ -19,7 +19,7 @@ pub(super) type Hook = Box<dyn FnOnce(&LogError) + Send>;
 pub(super) struct Shared {
     pub(super) state: Mutex<State>,
     pub(super) files: Files,
-    pub(super) mark: Mark,
+    pub(super) watermark: SyncWatermark,
     pub(super) options: LogOptions,
     pub(super) hooks: Mutex<Vec<Hook>>,
     /// Whether the writer is a thread rather than a task.
@@ -42,12 +42,12 @@ struct GcSignal {
 }
 
 impl Shared {
-    pub(super) fn new(state: State, files: Files, mark: Mark, threads: bool) -> Self {
+    pub(super) fn new(state: State, files: Files, watermark: SyncWatermark, threads: bool) -> Self {
         Self {
             options: state.options,
             state: Mutex::new(state),
             files,
-            mark,
+            watermark,
             hooks: Mutex::default(),
             threads,
             thread_wakeup: Condvar::new(),

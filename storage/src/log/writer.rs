@@ -1,7 +1,7 @@
 //! Writes batches to disk, on a dedicated thread or, in single-threaded mode, as a task.
 //!
 //! # Contract
-//! Batches are processed one at a time: write, sync, update the high-water mark (without syncing it), run the
+//! Batches are processed one at a time: write, sync, update the sync watermark (without syncing it), run the
 //! callbacks. The first error stops the log, and nothing is written after it. Both modes share the write and sync
 //! code. The task yields between the two steps, so that a simulation can crash the node there.
 
@@ -18,9 +18,9 @@ use super::batch::Batch;
 use super::error::LogError;
 use super::files::SegmentFile;
 use super::gc;
-use super::mark::Position;
 use super::shared::Shared;
 use super::state::Phase;
+use super::sync_watermark::Position;
 use crate::planted;
 use crate::runtime::Tasks;
 
@@ -95,11 +95,11 @@ impl Writer {
         self.close();
     }
 
-    /// Syncs the high-water mark on a clean shutdown, so that it is exact.
+    /// Syncs the sync watermark on a clean shutdown, so that it is exact.
     fn close(&self) {
         let is_clean = matches!(self.shared.state.lock().phase, Phase::Closing);
-        if is_clean && let Err(error) = sync_mark(&self.shared) {
-            tracing::warn!(%error, "failed to sync the high-water mark while closing the log");
+        if is_clean && let Err(error) = flush_watermark(&self.shared) {
+            tracing::warn!(%error, "failed to sync the sync watermark while closing the log");
         }
     }
 
@@ -127,20 +127,22 @@ impl Writer {
             },
             _ => Ok(()),
         };
-        let marked = synced.and_then(|()| self.mark(batch));
+        let recorded = synced.and_then(|()| self.advance_watermark(batch));
         let began = self.shared.busy_since.lock().take();
         if let Some(began) = began {
             self.sync_latency.record(began.elapsed());
         }
-        marked
+        recorded
     }
 
-    fn mark(&self, batch: &Batch) -> Result<(), LogError> {
+    fn advance_watermark(&self, batch: &Batch) -> Result<(), LogError> {
         if batch.is_empty() {
             return Ok(());
         }
-        let mark = &self.shared.mark;
-        mark.write(&self.position, batch.begins_segment).map_err(|error| io_failure("write", &mark.path, &error))
+        let watermark = &self.shared.watermark;
+        watermark
+            .write(&self.position, batch.begins_segment)
+            .map_err(|error| io_failure("write", &watermark.path, &error))
     }
 
     /// Waits for the simulated duration of a sync, letting other tasks run.
@@ -177,9 +179,9 @@ impl Writer {
     }
 }
 
-/// Makes the high-water mark durable.
-pub(super) fn sync_mark(shared: &Shared) -> Result<(), LogError> {
-    shared.mark.sync().map_err(|error| io_failure("sync", &shared.mark.path, &error))
+/// Makes the sync watermark durable.
+pub(super) fn flush_watermark(shared: &Shared) -> Result<(), LogError> {
+    shared.watermark.sync().map_err(|error| io_failure("sync", &shared.watermark.path, &error))
 }
 
 fn io_failure(what: &str, path: &Path, error: &io::Error) -> LogError {

@@ -50,7 +50,7 @@ use super::store::{
 };
 use crate::fatal::is_disk_full;
 use crate::vfs::{RealVfs, Vfs};
-use integrity::ManifestMark;
+use integrity::ManifestWatermark;
 use messages::classify;
 use reclaim::Reclaimer;
 use sst::SstSink;
@@ -80,7 +80,7 @@ pub struct RocksStore {
     options: RocksOptions,
     /// `None` for an in-memory store.
     directory: Option<PathBuf>,
-    manifest_mark: ManifestMark,
+    manifest_watermark: ManifestWatermark,
     flush_latency: Histogram,
 }
 
@@ -104,7 +104,7 @@ impl RocksStore {
         integrity::check(directory)?;
         let store = Self::open_in(directory, Mode::ReadWrite, options)
             .map_err(|error| integrity::attribute_error(directory, error))?;
-        store.manifest_mark.advance(directory);
+        store.manifest_watermark.advance(directory);
         Ok(store)
     }
 
@@ -172,7 +172,7 @@ impl RocksStore {
             corruption: OnceLock::new(),
             options,
             directory: (!matches!(mode, Mode::InMemory(_))).then(|| directory.to_owned()),
-            manifest_mark: ManifestMark::default(),
+            manifest_watermark: ManifestWatermark::default(),
             flush_latency: histogram!("storage_flush_latency"),
         })
     }
@@ -262,7 +262,7 @@ impl RocksStore {
             return Err(self.poison(Error::Io(format!("{failures} failed flushes or compactions"))));
         }
         if let Some(directory) = &self.directory {
-            self.manifest_mark.advance(directory);
+            self.manifest_watermark.advance(directory);
         }
         Ok(())
     }

@@ -121,7 +121,7 @@ pub(super) async fn removal_across_election(seed: u64) -> anyhow::Result<()> {
     let mut client = admin(world, &cluster.other(&[&meta_leader])?);
     internals(&meta_leader)?.groups.group(META_GROUP).context("no replica")?.pause_proposals(Duration::from_secs(60));
     let crash = async {
-        // By then the survey has given up on the dead node.
+        // By then the request for the dead node's status has timed out.
         sleep(Duration::from_millis(2_500)).await;
         world.crash(&meta_leader, false);
     };

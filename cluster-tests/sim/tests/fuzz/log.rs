@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bristlecone_proto::raft::LogId;
-use bristlecone_storage::log::{Done, Log, LogEntry, LogError, LogOptions, mark_path};
+use bristlecone_storage::log::{Done, Log, LogEntry, LogError, LogOptions, sync_watermark_path};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::vfs::{ModelVfs, Open, SECTOR, Vfs};
 use tokio::runtime::Runtime;
@@ -88,9 +88,9 @@ impl Sample {
             log.close().await;
             written
         });
-        // Remove the log's high-water mark file. Otherwise, opening the log would reject every modified batch before
+        // Remove the log's sync watermark file. Otherwise, opening the log would reject every modified batch before
         // decoding its records.
-        disk.remove(&mark_path(Path::new("/log"))).expect("the log has a mark");
+        disk.remove(&sync_watermark_path(Path::new("/log"))).expect("the log has a watermark");
         let content = |path: &PathBuf| {
             let mut bytes = vec![0; 64 << 10];
             disk.open(path, Open::Existing).and_then(|file| file.read_at(&mut bytes, 0)).expect("a file");

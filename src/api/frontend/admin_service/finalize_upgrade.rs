@@ -1,11 +1,11 @@
 //! `FinalizeUpgrade` raises the cluster's feature level, after which no member can be rolled back.
 //!
 //! # Contract
-//! It surveys the members, locks their data directories, and then commits the level (`metadata::feature_level`).
+//! It asks the members for their levels, locks their data directories, and then commits the level (`metadata::feature_level`).
 //!
 //! | failure during | state | recovery |
 //! | --- | --- | --- |
-//! | the survey | unchanged | finalize again, or roll back |
+//! | asking the members | unchanged | finalize again, or roll back |
 //! | the locking | the old level, and some members can no longer be rolled back | finalize again |
 //! | the commit | either level, and no member can be rolled back | finalize again |
 

@@ -8,7 +8,7 @@ use bristlecone_proto::node::{SetMemberState, meta_call};
 use bristlecone_proto::record::member::State;
 use tokio::time::Instant;
 
-use super::quorum::Survey;
+use super::quorum::ReplicaReports;
 use super::remove_node::check_silence;
 use super::{Admin, POLL_INTERVAL, Result, STATUS_TIMEOUT};
 
@@ -28,10 +28,10 @@ pub(crate) async fn leave_node(
         let keeps_replication_factor = !request.force;
         if keeps_replication_factor {
             admin.meta.catch_up().await?;
-            let survey = Survey::take(admin).await;
-            admin.meta.view().check_replication_without(node_id, |other| survey.responds(other))?;
-            if !survey.responds(node_id) {
-                check_silence(node_id, &survey)?;
+            let replicas = ReplicaReports::collect(admin).await;
+            admin.meta.view().check_replication_without(node_id, |other| replicas.responds(other))?;
+            if !replicas.responds(node_id) {
+                check_silence(node_id, &replicas)?;
             }
         }
         // The metadata leader checks again, because several nodes may be asked to leave at once.
@@ -53,12 +53,12 @@ pub(crate) async fn leave_node(
         }
         if left == 0 {
             // Check the quorums too, because a leader stops listing the node as a voter before that change commits.
-            let survey = Survey::take(admin).await;
-            left = u32::try_from(survey.groups_needing(node_id).len()).unwrap_or(u32::MAX);
+            let replicas = ReplicaReports::collect(admin).await;
+            left = u32::try_from(replicas.groups_needing(node_id).len()).unwrap_or(u32::MAX);
             if left == 0 && !is_staying(admin, node_id) {
-                match admin.remove(node_id, true, &survey, deadline).await {
+                match admin.remove(node_id, true, &replicas, deadline).await {
                     Ok(()) => return Ok(LeaveNodeResponse { replicas_left: 0 }),
-                    // Another node left concurrently, so the survey is stale. Take a new one.
+                    // Another node left concurrently, so the reports are stale. Collect them again.
                     Err(rejection) if rejection.code == code::ABORTED && Instant::now() + POLL_INTERVAL < deadline => {}
                     Err(rejection) => return Err(rejection),
                 }

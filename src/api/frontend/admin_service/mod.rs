@@ -219,24 +219,24 @@ impl Admin {
         Err(reply::failed_precondition(format!("this cluster {problem}")))
     }
 
-    /// Permanently removes a member, unless a concurrent removal has made the survey stale. A running node is shut down
+    /// Permanently removes a member, unless a concurrent removal has made the reports stale. A running node is shut down
     /// gracefully first, because after its removal the other nodes reject its connections and it cannot finish its
     /// work.
     async fn remove(
         &self,
         node_id: u64,
         only_if_leaving: bool,
-        survey: &quorum::Survey,
+        replicas: &quorum::ReplicaReports,
         deadline: Instant,
     ) -> Result<()> {
-        if survey.responds(node_id) {
+        if replicas.responds(node_id) {
             let stopped_by = deadline.checked_sub(REMOVAL_RESERVE).unwrap_or(deadline);
             drop(timeout_at(stopped_by, self.retire(node_id, deadline)).await);
         }
         let change = SetMemberState {
             node_id,
             state: State::Removed.into(),
-            relies_on: survey.others(node_id),
+            relies_on: replicas.others(node_id),
             only_if_leaving,
             ..SetMemberState::default()
         };

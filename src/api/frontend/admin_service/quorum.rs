@@ -19,7 +19,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The replicas that the members report, and their placement according to the shard map.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct ReplicaReports {
     /// The groups on each node that responded, by node id.
     reports: BTreeMap<u64, Vec<GroupStatus>>,
     /// The nodes that should hold each group, by group id. Includes the meta group.
@@ -28,9 +28,9 @@ pub(super) struct Survey {
     nodes: Vec<NodeStatus>,
 }
 
-impl Survey {
+impl ReplicaReports {
     /// Collects the status of all members.
-    pub(super) async fn take(admin: &Admin) -> Self {
+    pub(super) async fn collect(admin: &Admin) -> Self {
         let view = admin.meta.view();
         let replies = admin.control.statuses_of(view.present_nodes().collect(), REPORT_TIMEOUT).await.by_node;
         let nodes = replies.values().filter_map(|status| status.node.clone()).collect();
@@ -104,51 +104,51 @@ mod tests {
 
     const SHARD: u64 = 2;
 
-    /// Builds a survey of one shard. Only the nodes in `up` respond, and `leader` is 0 if there is none.
-    fn survey(voters: &[u64], up: &[u64], leader: u64) -> Survey {
+    /// Builds the reports for one shard. Only the nodes in `up` respond, and `leader` is 0 if there is none.
+    fn reports_of(voters: &[u64], up: &[u64], leader: u64) -> ReplicaReports {
         let status = GroupStatus { group_id: SHARD, leader, voters: voters.to_vec(), ..GroupStatus::default() };
         let report = |node: &u64| (*node, if voters.contains(node) { vec![status.clone()] } else { Vec::new() });
-        Survey {
+        ReplicaReports {
             nodes: Vec::new(),
             reports: up.iter().map(report).collect(),
             placements: [(SHARD, voters.to_vec())].into(),
         }
     }
 
-    fn change(mut survey: Survey, change: impl Fn(u64, &mut GroupStatus)) -> Survey {
-        for (node, groups) in &mut survey.reports {
+    fn change(mut replicas: ReplicaReports, change: impl Fn(u64, &mut GroupStatus)) -> ReplicaReports {
+        for (node, groups) in &mut replicas.reports {
             for status in groups {
                 change(*node, status);
             }
         }
-        survey
+        replicas
     }
 
-    fn is_needed(survey: &Survey, node: u64) -> bool {
-        survey.groups_needing(node) == [SHARD]
+    fn is_needed(replicas: &ReplicaReports, node: u64) -> bool {
+        replicas.groups_needing(node) == [SHARD]
     }
 
     #[test]
     fn voter_is_removable_only_if_a_quorum_of_others_responds() {
-        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2], 1), 3));
-        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2, 3], 1), 1));
-        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2], 0), 3), "an election does not block the removal");
-        assert!(is_needed(&survey(&[1, 2, 3], &[1, 2], 1), 2));
-        assert!(is_needed(&survey(&[1, 2, 3], &[1, 4, 5], 0), 2));
-        assert!(is_needed(&survey(&[1, 2], &[1, 2], 1), 2));
-        assert!(is_needed(&survey(&[1], &[1, 2], 1), 1));
-        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 4, 5], 0), 4), "node 4 is not a voter");
+        assert!(!is_needed(&reports_of(&[1, 2, 3], &[1, 2], 1), 3));
+        assert!(!is_needed(&reports_of(&[1, 2, 3], &[1, 2, 3], 1), 1));
+        assert!(!is_needed(&reports_of(&[1, 2, 3], &[1, 2], 0), 3), "an election does not block the removal");
+        assert!(is_needed(&reports_of(&[1, 2, 3], &[1, 2], 1), 2));
+        assert!(is_needed(&reports_of(&[1, 2, 3], &[1, 4, 5], 0), 2));
+        assert!(is_needed(&reports_of(&[1, 2], &[1, 2], 1), 2));
+        assert!(is_needed(&reports_of(&[1], &[1, 2], 1), 1));
+        assert!(!is_needed(&reports_of(&[1, 2, 3], &[1, 4, 5], 0), 4), "node 4 is not a voter");
     }
 
     #[test]
     fn shard_without_responding_replicas_blocks_any_removal() {
-        assert!(is_needed(&survey(&[1], &[2], 0), 1));
-        assert!(is_needed(&survey(&[1], &[2], 0), 3));
+        assert!(is_needed(&reports_of(&[1], &[2], 0), 1));
+        assert!(is_needed(&reports_of(&[1], &[2], 0), 3));
     }
 
     #[test]
     fn both_halves_of_a_joint_membership_need_a_quorum() {
-        let joint = change(survey(&[1, 2, 3], &[1, 3], 1), |_, status| {
+        let joint = change(reports_of(&[1, 2, 3], &[1, 3], 1), |_, status| {
             status.joint_configs = vec![Config { voters: vec![1, 2, 3] }, Config { voters: vec![1, 2] }];
         });
         assert!(is_needed(&joint, 2));
@@ -156,14 +156,14 @@ mod tests {
 
     #[test]
     fn a_group_that_the_map_lacks_needs_its_quorum_too() {
-        let unmapped = |up: &[u64]| Survey { placements: BTreeMap::new(), ..survey(&[1, 2, 3], up, 1) };
+        let unmapped = |up: &[u64]| ReplicaReports { placements: BTreeMap::new(), ..reports_of(&[1, 2, 3], up, 1) };
         assert!(is_needed(&unmapped(&[1, 2]), 2));
         assert!(!is_needed(&unmapped(&[1, 2, 3]), 2));
     }
 
     #[test]
     fn a_suspended_voter_does_not_count() {
-        let all_up = || survey(&[1, 2, 3], &[1, 2, 3], 1);
+        let all_up = || reports_of(&[1, 2, 3], &[1, 2, 3], 1);
         let known_to_leader = change(all_up(), |_, status| status.suspended = vec![2]);
         assert!(is_needed(&known_to_leader, 3) && !is_needed(&known_to_leader, 2));
         let known_to_itself = change(all_up(), |node, status| {
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn learner_is_removable_when_down_but_not_before_promotion() {
         for (up, needed) in [(&[1][..], false), (&[1, 2][..], true)] {
-            let growing = Survey { placements: [(SHARD, vec![1, 2])].into(), ..survey(&[1], up, 1) };
+            let growing = ReplicaReports { placements: [(SHARD, vec![1, 2])].into(), ..reports_of(&[1], up, 1) };
             assert_eq!(is_needed(&growing, 2), needed);
         }
     }

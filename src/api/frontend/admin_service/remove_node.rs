@@ -6,7 +6,7 @@ use bristlecone_machine::reply;
 use bristlecone_proto::admin::{RemoveNodeRequest, RemoveNodeResponse};
 use tokio::time::Instant;
 
-use super::quorum::Survey;
+use super::quorum::ReplicaReports;
 use super::{Admin, Result};
 
 /// On what grounds a node is removed.
@@ -48,30 +48,30 @@ async fn remove(
     admin.require_other_active_member(node_id)?;
     // A removal is a metadata change, so it cannot restore a quorum that is already lost.
     admin.meta.lost_quorums().check(META_GROUP)?;
-    let survey = Survey::take(admin).await;
-    if grounds != Grounds::Forced && survey.responds(node_id) {
+    let replicas = ReplicaReports::collect(admin).await;
+    if grounds != Grounds::Forced && replicas.responds(node_id) {
         return Err(reply::failed_precondition(format!(
             "node {node_id} is still running: use `cluster leave`, or --force to stop it without moving its replicas"
         )));
     }
-    let needing = survey.groups_needing(node_id);
+    let needing = replicas.groups_needing(node_id);
     // Losing the meta group loses the whole cluster, so `accept_data_loss` does not apply to it.
     if needing.contains(&META_GROUP) || !(needing.is_empty() || accept_data_loss) {
-        return Err(reply::failed_precondition(rejection(node_id, &needing, &survey)));
+        return Err(reply::failed_precondition(rejection(node_id, &needing, &replicas)));
     }
     if grounds == Grounds::Lost {
-        check_silence(node_id, &survey)?;
-        admin.meta.view().check_replication_without(node_id, |other| survey.responds(other))?;
+        check_silence(node_id, &replicas)?;
+        admin.meta.view().check_replication_without(node_id, |other| replicas.responds(other))?;
     }
-    admin.remove(node_id, false, &survey, deadline).await?;
+    admin.remove(node_id, false, &replicas, deadline).await?;
     if !needing.is_empty() {
         tracing::warn!(peer = node_id, shards = ?needing, "removed a node although shards have no quorum without it");
     }
     Ok(())
 }
 
-pub(super) fn check_silence(node_id: u64, survey: &Survey) -> Result<()> {
-    let (silence, needed) = (survey.silence(node_id).as_secs(), REMOVABLE_AFTER.as_secs());
+pub(super) fn check_silence(node_id: u64, replicas: &ReplicaReports) -> Result<()> {
+    let (silence, needed) = (replicas.silence(node_id).as_secs(), REMOVABLE_AFTER.as_secs());
     if silence >= needed {
         return Ok(());
     }
@@ -82,10 +82,10 @@ pub(super) fn check_silence(node_id: u64, survey: &Survey) -> Result<()> {
     )))
 }
 
-fn rejection(node_id: u64, needing: &[u64], survey: &Survey) -> String {
+fn rejection(node_id: u64, needing: &[u64], replicas: &ReplicaReports) -> String {
     let groups = needing.iter().copied().map(group_name).collect::<Vec<String>>().join(", ");
-    let others = survey.others(node_id);
-    let advice = if survey.responds(node_id) {
+    let others = replicas.others(node_id);
+    let advice = if replicas.responds(node_id) {
         "Start the nodes that are down, or use `cluster leave`, which moves the replicas first"
     } else if needing.contains(&META_GROUP) {
         "Start the nodes that are down. If they are permanently lost, see docs/operate/disaster-recovery.md"

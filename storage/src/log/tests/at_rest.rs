@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::log::mark::{self, Position};
-use crate::log::{Expect, mark_path};
+use crate::log::sync_watermark::{self, Position};
+use crate::log::{Expect, sync_watermark_path};
 use crate::vfs::corruption::{CorruptionKind, Image};
 use crate::vfs::{Open, Vfs};
 
@@ -42,7 +42,7 @@ async fn recovers_or_fails(vfs: &ModelVfs, expect: Expect, path: &Path, contents
                 write(&log, round).await;
             }
             vfs.crash();
-            let log = reopen(vfs, Expect::LogAndMark).await.expect(case);
+            let log = reopen(vfs, Expect::LogAndWatermark).await.expect(case);
             assert_eq!(log.state(1).last, Some(id(1, next + 29)), "{case}");
             false
         }
@@ -79,7 +79,7 @@ fn corrupting_a_file_or_the_directory_never_silently_loses_an_acknowledged_batch
                             killed.kill();
                             corruption.apply(&killed, &path, older).unwrap();
                             let case = format!("{corruption:?} of {} after round {round}", path.display());
-                            match recovers_or_fails(&killed, Expect::LogAndMark, &path, &contents, &case).await {
+                            match recovers_or_fails(&killed, Expect::LogAndWatermark, &path, &contents, &case).await {
                                 true => rejected += 1,
                                 false => recovered += 1,
                             }
@@ -107,7 +107,7 @@ async fn two_segments(vfs: &ModelVfs) -> (Log, Reference, PathBuf) {
 }
 
 #[test]
-fn mark_covers_the_newest_segment_after_a_power_loss() {
+fn watermark_covers_the_newest_segment_after_a_power_loss() {
     run(async {
         let vfs = ModelVfs::new(1);
         let (_log, contents, newest) = two_segments(&vfs).await;
@@ -122,7 +122,8 @@ fn mark_covers_the_newest_segment_after_a_power_loss() {
                 cut.crash();
                 corruption.apply(&cut, &newest, &Image::default()).unwrap();
                 assert!(
-                    recovers_or_fails(&cut, Expect::LogAndMark, &newest, &contents, &format!("{corruption:?}")).await
+                    recovers_or_fails(&cut, Expect::LogAndWatermark, &newest, &contents, &format!("{corruption:?}"))
+                        .await
                 );
             }
         }
@@ -130,7 +131,7 @@ fn mark_covers_the_newest_segment_after_a_power_loss() {
 }
 
 #[test]
-fn mark_is_exact_after_a_clean_close() {
+fn watermark_is_exact_after_a_clean_close() {
     run(async {
         let vfs = ModelVfs::new(1);
         let (log, contents, newest) = two_segments(&vfs).await;
@@ -139,13 +140,13 @@ fn mark_is_exact_after_a_clean_close() {
             let cut = vfs.fork(seed);
             cut.crash();
             CorruptionKind::ZeroEnd.apply(&cut, &newest, &Image::default()).unwrap();
-            assert!(recovers_or_fails(&cut, Expect::LogAndMark, &newest, &contents, "closed").await);
+            assert!(recovers_or_fails(&cut, Expect::LogAndWatermark, &newest, &contents, "closed").await);
         }
     });
 }
 
 #[test]
-fn mark_is_synced_in_the_background() {
+fn watermark_is_synced_in_the_background() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {
         let (vfs, tasks, sessions) = (ModelVfs::new(1), Tasks::threaded(), Sessions::default());
@@ -153,7 +154,7 @@ fn mark_is_synced_in_the_background() {
         let after_power_cut = |seed| -> Position {
             let cut = vfs.fork(seed);
             cut.crash();
-            mark::read(&cut, &mark_path(&dir()), Open::Existing, true).unwrap().unwrap()
+            sync_watermark::read(&cut, &sync_watermark_path(&dir()), Open::Existing, true).unwrap().unwrap()
         };
         // The first round may be covered by the sync that a new segment causes.
         for round in 1..=2 {
@@ -161,7 +162,7 @@ fn mark_is_synced_in_the_background() {
             let synced = log.owner.shared.state.lock().synced;
             let deadline = Instant::now() + Duration::from_secs(60);
             while (0..20).any(|seed| after_power_cut(seed).batch != synced) {
-                assert!(Instant::now() < deadline, "timed out waiting for the mark to be synced");
+                assert!(Instant::now() < deadline, "timed out waiting for the watermark to be synced");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -170,12 +171,12 @@ fn mark_is_synced_in_the_background() {
 }
 
 #[test]
-fn log_written_without_a_mark_opens_and_gains_one() {
+fn log_written_without_a_watermark_opens_and_gains_one() {
     run(async {
         let vfs = ModelVfs::new(1);
         let (_log, contents, newest) = two_segments(&vfs).await;
         vfs.kill();
-        vfs.remove(&mark_path(&dir())).unwrap();
+        vfs.remove(&sync_watermark_path(&dir())).unwrap();
         for (corruption, path) in [(CorruptionKind::ZeroStart, &newest), (CorruptionKind::Remove, &dir())] {
             let corrupt = vfs.fork(1);
             corruption.apply(&corrupt, path, &Image::default()).unwrap();
@@ -186,16 +187,16 @@ fn log_written_without_a_mark_opens_and_gains_one() {
 }
 
 #[test]
-fn operator_can_rebuild_a_lost_mark() {
+fn operator_can_rebuild_a_lost_watermark() {
     run(async {
         let vfs = ModelVfs::new(1);
         let (_log, contents, _) = two_segments(&vfs).await;
         vfs.kill();
-        let path = mark_path(&dir());
+        let path = sync_watermark_path(&dir());
         vfs.remove(&path).unwrap();
-        assert!(recovers_or_fails(&vfs, Expect::LogAndMark, &path, &contents, "removed").await);
+        assert!(recovers_or_fails(&vfs, Expect::LogAndWatermark, &path, &contents, "removed").await);
         vfs.open(&path, Open::CreateNew).unwrap().write_at(b"rebuild\n", 0).unwrap();
-        assert!(!recovers_or_fails(&vfs, Expect::LogAndMark, &path, &contents, "rebuilt").await);
-        assert!(mark::read(&vfs, &path, Open::Existing, true).unwrap().is_some());
+        assert!(!recovers_or_fails(&vfs, Expect::LogAndWatermark, &path, &contents, "rebuilt").await);
+        assert!(sync_watermark::read(&vfs, &path, Open::Existing, true).unwrap().is_some());
     });
 }

@@ -208,7 +208,7 @@ fn gap_before_a_later_batch_is_corruption() {
             holed.open(&path, crate::vfs::Open::Existing).unwrap().write_at(&[0; 512], batch * 512).unwrap();
             assert!(open_error(&holed).await.contains("is corrupt"));
         }
-        // The last batch was acknowledged too, but only the high-water mark can prove that.
+        // The last batch was acknowledged too, but only the sync watermark can prove that.
         let torn = vfs.fork(1);
         torn.open(&path, crate::vfs::Open::Existing).unwrap().write_at(&[0; 512], 7 * 512).unwrap();
         assert!(open_error(&torn).await.contains("batch 8 was synced"));

@@ -204,7 +204,7 @@ fn pending_operations_share_one_write_and_sync() {
         assert_eq!(*results.lock(), []);
         flush(&log).await.unwrap();
         let after = vfs.counts();
-        assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (2, 1), "the batch and the mark");
+        assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (2, 1), "the batch and the watermark");
         assert_eq!(*results.lock(), (0..40).map(|number| (number, Ok(()))).collect::<Vec<_>>());
 
         log.save_committed(1, Bytes::from_static(b"mark"));

@@ -85,7 +85,7 @@ fn data_recovered_after_a_failed_sync_is_durable() {
 fn full_disk_stops_the_log_but_allows_reopening() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
-        // Three segments and the high-water mark.
+        // Three segments and the sync watermark.
         vfs.set_capacity(3 * SMALL.segment_bytes + (8 << 10));
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         let mut next = 1;

@@ -5,8 +5,8 @@
 //! It then opens an older state and deletes the newer tables. To prevent that, each flush records the length and
 //! checksum of the synced `MANIFEST` in `manifest.mark`, and [`check`] verifies them before RocksDB opens the store.
 //!
-//! The mark is only a lower bound on the `MANIFEST`'s length, so it is never synced and may be lost. Even without the
-//! mark, the node detects a store that is too old for the Raft log to bring it up to date.
+//! The watermark is only a lower bound on the `MANIFEST`'s length, so it is never synced and may be lost. Even without the
+//! watermark, the node detects a store that is too old for the Raft log to bring it up to date.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -19,7 +19,7 @@ use super::io_error;
 use crate::state::error::{Error, Result};
 
 const CURRENT: &str = "CURRENT";
-const MARK: &str = "manifest.mark";
+const WATERMARK: &str = "manifest.mark";
 
 /// Returns whether `name` is a file name that the store uses in its directory (see RocksDB's `file/filename.h`).
 pub fn is_store_file(name: &str) -> bool {
@@ -28,7 +28,7 @@ pub fn is_store_file(name: &str) -> bool {
     match stem.strip_prefix("MANIFEST-").or_else(|| stem.strip_prefix("OPTIONS-")) {
         Some(number) => is_number(number) && matches!(extension, "" | "dbtmp"),
         None if is_number(stem) => matches!(extension, "sst" | "blob" | "log" | "dbtmp"),
-        None => matches!(name, CURRENT | MARK | "IDENTITY" | "LOCK"),
+        None => matches!(name, CURRENT | WATERMARK | "IDENTITY" | "LOCK"),
     }
 }
 
@@ -78,15 +78,15 @@ impl Prefix {
 
 /// Keeps `manifest.mark` up to date.
 #[derive(Debug, Default)]
-pub(super) struct ManifestMark {
+pub(super) struct ManifestWatermark {
     recorded: Mutex<Prefix>,
 }
 
-impl ManifestMark {
-    /// Records the current `MANIFEST`. A failure is harmless: it leaves an earlier mark or none.
+impl ManifestWatermark {
+    /// Records the current `MANIFEST`. A failure is harmless: it leaves an earlier watermark or none.
     pub(super) fn advance(&self, directory: &Path) {
         if let Err(error) = self.try_advance(directory) {
-            tracing::warn!(%error, directory = %directory.display(), "failed to update {MARK}");
+            tracing::warn!(%error, directory = %directory.display(), "failed to update {WATERMARK}");
         }
     }
 
@@ -108,8 +108,8 @@ impl ManifestMark {
         let prefix = Prefix { manifest, bytes: known.bytes + more, crc };
         // Do not follow a symbolic link, because its target does not belong to the store.
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let mark = rustix::fs::open(directory.join(MARK), flags, Mode::from_raw_mode(0o666))?;
-        File::from(mark).write_all(prefix.encode().as_bytes())?;
+        let watermark = rustix::fs::open(directory.join(WATERMARK), flags, Mode::from_raw_mode(0o666))?;
+        File::from(watermark).write_all(prefix.encode().as_bytes())?;
         *recorded = prefix;
         Ok(())
     }
@@ -118,9 +118,9 @@ impl ManifestMark {
 /// Checks that neither `CURRENT` nor the `MANIFEST` has lost data. Does not modify any file.
 pub(super) fn check(directory: &Path) -> Result<()> {
     let current = directory.join(CURRENT);
-    let mark = match fs::read_to_string(directory.join(MARK)) {
+    let watermark = match fs::read_to_string(directory.join(WATERMARK)) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            return Err(io_error(&directory.join(MARK), &error));
+            return Err(io_error(&directory.join(WATERMARK), &error));
         }
         text => text.ok().and_then(|text| Prefix::decode(&text)),
     };
@@ -128,12 +128,12 @@ pub(super) fn check(directory: &Path) -> Result<()> {
         Ok(Some(manifest)) => manifest,
         Ok(None) => return Err(corrupt(&current, "it does not name a MANIFEST")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let is_new = mark.is_none() && files(directory, "sst").is_empty();
+            let is_new = watermark.is_none() && files(directory, "sst").is_empty();
             return if is_new { Ok(()) } else { Err(corrupt(&current, "the file is missing")) };
         }
         Err(error) => return Err(io_error(&current, &error)),
     };
-    if mark.is_some_and(|mark| manifest < mark.manifest) {
+    if watermark.is_some_and(|watermark| manifest < watermark.manifest) {
         return Err(corrupt(&current, "it names an earlier MANIFEST: it was replaced by an older copy"));
     }
     let path = manifest_path(directory, manifest);
@@ -141,12 +141,12 @@ pub(super) fn check(directory: &Path) -> Result<()> {
         io::ErrorKind::NotFound => corrupt(&path, "CURRENT refers to this file, but it is missing"),
         _ => io_error(&path, &error),
     })?;
-    let Some(mark) = mark.filter(|mark| mark.manifest == manifest) else { return Ok(()) };
-    let found = checksum(file.take(mark.bytes), 0).map_err(|error| io_error(&path, &error))?;
-    if found == (mark.bytes, mark.crc) {
+    let Some(watermark) = watermark.filter(|watermark| watermark.manifest == manifest) else { return Ok(()) };
+    let found = checksum(file.take(watermark.bytes), 0).map_err(|error| io_error(&path, &error))?;
+    if found == (watermark.bytes, watermark.crc) {
         return Ok(());
     }
-    Err(corrupt(&path, &format!("its first {} bytes differ from what was synced", mark.bytes)))
+    Err(corrupt(&path, &format!("its first {} bytes differ from what was synced", watermark.bytes)))
 }
 
 /// Refines an error from opening or verifying the store. Reports a missing data file as corruption, and identifies the

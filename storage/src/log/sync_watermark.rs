@@ -1,7 +1,7 @@
-//! The high-water mark: a small file next to the log's directory that records the last synced batch.
+//! The sync watermark: a small file next to the log's directory that records the last synced batch.
 //!
 //! # Contract
-//! From the segments alone, recovery cannot tell whether the last batches were lost or were never written. The mark
+//! From the segments alone, recovery cannot tell whether the last batches were lost or were never written. The watermark
 //! makes that possible:
 //! - It is written after a batch is synced and before its callbacks run. It therefore never claims more than is
 //!   durable, and after a process crash it covers everything that was acknowledged.
@@ -35,7 +35,7 @@ use super::files::SegmentFile;
 use super::sector::SECTOR;
 use crate::vfs::{Open, Vfs, VfsFile, create_temporary};
 
-/// How long a written mark may stay unsynced.
+/// How long a written watermark may stay unsynced.
 pub(super) const SYNC_EVERY: Duration = Duration::from_secs(1);
 
 const MAGIC: [u8; 4] = *b"BLM1";
@@ -45,12 +45,12 @@ const PAGE: usize = 4096;
 const FIXED: usize = 40;
 const FILES_MAX: usize = (SECTOR - FIXED) / 4;
 
-/// An operator writes this text into the mark file to have the mark rebuilt from the segments. Unlike a missing or
+/// An operator writes this text into the watermark file to have the watermark rebuilt from the segments. Unlike a missing or
 /// empty file, this content cannot result from corruption.
 const REBUILD: &[u8] = b"rebuild";
 
-/// Returns the path of the high-water mark for the log in `dir`.
-pub fn mark_path(dir: &Path) -> PathBuf {
+/// Returns the path of the sync watermark for the log in `dir`.
+pub fn sync_watermark_path(dir: &Path) -> PathBuf {
     dir.with_extension("mark")
 }
 
@@ -112,10 +112,10 @@ impl Position {
     }
 }
 
-/// Reads the mark. Returns `None` if the file is missing and not `required`, or if the operator requested a rebuild.
+/// Reads the watermark. Returns `None` if the file is missing and not `required`, or if the operator requested a rebuild.
 pub(super) fn read(vfs: &dyn Vfs, path: &Path, how: Open, required: bool) -> Result<Option<Position>, LogError> {
     let corrupt = |what: String| LogError::from(Corruption { file: path.to_owned(), offset: 0, what });
-    let unreadable = |error: io::Error| corrupt(format!("the high-water mark cannot be read: {error}"));
+    let unreadable = |error: io::Error| corrupt(format!("the sync watermark cannot be read: {error}"));
     let file = match vfs.open(path, how) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound && !required => return Ok(None),
@@ -127,17 +127,17 @@ pub(super) fn read(vfs: &dyn Vfs, path: &Path, how: Open, required: bool) -> Res
     let read = file.read_at(&mut bytes, 0).map_err(unreadable)?;
     bytes.truncate(read);
     if bytes.trim_ascii() == REBUILD {
-        tracing::warn!(path = %path.display(), "rebuilding the high-water mark; a lost log tail cannot be detected");
+        tracing::warn!(path = %path.display(), "rebuilding the sync watermark; a lost log tail cannot be detected");
         return Ok(None);
     }
     let slots = bytes.chunks(PAGE).filter_map(Position::decode);
     let newest = slots.max_by_key(|position| position.batch);
-    newest.map(Some).ok_or_else(|| corrupt("the high-water mark is corrupt".to_owned()))
+    newest.map(Some).ok_or_else(|| corrupt("the sync watermark is corrupt".to_owned()))
 }
 
-/// The open mark file. One thread writes it; another may sync it.
+/// The open watermark file. One thread writes it; another may sync it.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct SyncWatermark {
     pub(super) path: PathBuf,
     file: Arc<dyn VfsFile>,
     unsynced: Mutex<Unsynced>,
@@ -150,9 +150,9 @@ struct Unsynced {
     segment: bool,
 }
 
-impl Mark {
+impl SyncWatermark {
     /// Stores `position` durably. If the existing file `was_valid`, it is overwritten in place, which works on a full
-    /// disk. Otherwise it is replaced atomically, so that a crash never leaves a mark without a valid slot.
+    /// disk. Otherwise it is replaced atomically, so that a crash never leaves a watermark without a valid slot.
     pub(super) fn store(vfs: &dyn Vfs, path: PathBuf, position: &Position, was_valid: bool) -> io::Result<Self> {
         let mut page = position.encode();
         page.resize(PAGE, 0);
@@ -170,7 +170,7 @@ impl Mark {
         Ok(Self { path, file, unsynced: Mutex::default() })
     }
 
-    /// Records that a batch has been synced. Does not sync the mark itself.
+    /// Records that a batch has been synced. Does not sync the watermark itself.
     pub(super) fn write(&self, position: &Position, begins_segment: bool) -> io::Result<()> {
         self.file.write_at(&position.encode(), position.batch % 2 * PAGE as u64)?;
         let mut unsynced = self.unsynced.lock();
@@ -184,7 +184,7 @@ impl Mark {
         self.unsynced.lock().segment
     }
 
-    /// Makes the mark durable, if it changed.
+    /// Makes the watermark durable, if it changed.
     pub(super) fn sync(&self) -> io::Result<()> {
         let changed = std::mem::take(&mut *self.unsynced.lock()).batch;
         if changed { self.file.sync_data() } else { Ok(()) }

@@ -1,7 +1,7 @@
 //! Finds the leader and position of every group, without pausing any.
 //!
 //! # Contract
-//! The groups of a survey cover every slot exactly once. They may include children that the shard map lacks.
+//! The reported groups cover every slot exactly once. They may include children that the shard map lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,17 +17,26 @@ use tokio::time::Instant;
 use super::{Attempt, Session};
 use crate::plan::check_slots;
 
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before a survey is repeated during a split, whose child is about to elect its first leader.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before the leaders are asked again during a split, whose child is about to elect its first leader.
 const SPLIT_RETRY: RetryPolicy =
-    RetryPolicy::constant("backup_survey", Duration::from_millis(50)).with_time_limit(SURVEY_TIMEOUT);
+    RetryPolicy::constant("backup_leader_reports", Duration::from_millis(50)).with_time_limit(REPORT_TIMEOUT);
 
 /// The position of each group, by group id.
 pub(super) type Positions = BTreeMap<u64, GroupPosition>;
 
+/// How current the reported positions must be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Consistency {
+    /// Each leader reports its local position, which may be stale.
+    Local,
+    /// Each leader first passes a read barrier, so its position includes every write acknowledged before the call.
+    Linearizable,
+}
+
 /// The reports of the leaders of all groups.
 #[derive(Debug)]
-pub(super) struct Survey {
+pub(super) struct LeaderReports {
     /// By group id: the leader, and its report.
     groups: BTreeMap<u64, (u64, LedGroup)>,
     /// The last leader to respond, and how long it took.
@@ -35,13 +44,13 @@ pub(super) struct Survey {
 }
 
 impl Session<'_> {
-    /// Surveys the groups. A split in progress only delays this.
-    pub(super) async fn survey(&self, confirm: bool) -> Attempt<Survey> {
+    /// Collects the reports of all leaders. A split in progress only delays this.
+    pub(super) async fn leader_reports(&self, consistency: Consistency) -> Attempt<LeaderReports> {
         let (meta, mut retries) = (&self.agent.context().meta, SPLIT_RETRY.begin());
         let is_splitting = || meta.view().shards().any(|shard| shard.current_split.is_some());
         let mut met_split = is_splitting();
         loop {
-            let outcome = self.survey_once(confirm).await;
+            let outcome = self.leader_reports_once(consistency).await;
             met_split |= is_splitting();
             if outcome.is_ok() || !met_split || !retries.has_next() {
                 return outcome;
@@ -51,11 +60,12 @@ impl Session<'_> {
     }
 
     /// Asks all members, and returns as soon as every group has a leader, so that other members cannot delay it.
-    async fn survey_once(&self, confirm: bool) -> Attempt<Survey> {
+    async fn leader_reports_once(&self, consistency: Consistency) -> Attempt<LeaderReports> {
+        let confirm = consistency == Consistency::Linearizable;
         let view = self.agent.context().meta.view();
         let wanted: Vec<u64> = view.shards().map(|shard| shard.group_id).chain([META_GROUP]).collect();
         let ask = |node| async move {
-            (node, self.ask(node, call::Kind::Survey(backup::Survey { confirm }), SURVEY_TIMEOUT).await)
+            (node, self.ask(node, call::Kind::ListLedGroups(backup::ListLedGroups { confirm }), REPORT_TIMEOUT).await)
         };
         let mut replies: FuturesUnordered<_> = self.agent.members().into_iter().map(ask).collect();
         let (began, mut groups) = (Instant::now(), BTreeMap::<u64, (u64, LedGroup)>::new());
@@ -71,7 +81,7 @@ impl Session<'_> {
             }
             let positions = groups.values().filter_map(|(_, led)| led.position.as_ref());
             if wanted.iter().all(|id| groups.contains_key(id)) && check_slots(positions).is_ok() {
-                return Ok(Survey { groups, slowest: (node, began.elapsed()) });
+                return Ok(LeaderReports { groups, slowest: (node, began.elapsed()) });
             }
         }
         let missing = wanted.into_iter().find(|id| !groups.contains_key(id));
@@ -84,13 +94,13 @@ impl Session<'_> {
     /// Returns the node that last reported leading a group.
     pub(super) async fn leader(&self, group_id: u64) -> Attempt<u64> {
         if !self.leaders.lock().contains_key(&group_id) {
-            self.survey(false).await?;
+            self.leader_reports(Consistency::Local).await?;
         }
         self.leaders.lock().get(&group_id).copied().ok_or_else(|| format!("{} has no leader", group_name(group_id)))
     }
 }
 
-impl Survey {
+impl LeaderReports {
     pub fn positions(&self) -> Positions {
         positions(self.groups.values().map(|(_, led)| led))
     }

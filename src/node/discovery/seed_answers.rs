@@ -30,7 +30,7 @@ impl fmt::Display for Answer {
 
 /// The answers of one round.
 #[derive(Debug, Default)]
-pub(super) struct Survey(Vec<Entry>);
+pub(super) struct SeedAnswers(Vec<Entry>);
 
 #[derive(Debug)]
 struct Entry {
@@ -40,7 +40,7 @@ struct Entry {
     answer: Answer,
 }
 
-impl Survey {
+impl SeedAnswers {
     pub fn record(&mut self, seed: &str, address: &str, answer: Answer) {
         self.0.push(Entry { seed: seed.to_string(), address: address.to_string(), answer });
     }
@@ -204,23 +204,23 @@ mod tests {
         }
     }
 
-    /// Returns a survey of one name with an IPv4 address for each of `nodes`.
-    fn survey(nodes: impl IntoIterator<Item = Unjoined>) -> Survey {
-        let mut survey = Survey::default();
+    /// Returns the answers for one name with an IPv4 address for each of `nodes`.
+    fn answers_of(nodes: impl IntoIterator<Item = Unjoined>) -> SeedAnswers {
+        let mut answers = SeedAnswers::default();
         for (number, node) in nodes.into_iter().enumerate() {
-            survey.record("all:1", &format!("10.0.0.{number}:1"), Answer::Unjoined(Box::new(node)));
+            answers.record("all:1", &format!("10.0.0.{number}:1"), Answer::Unjoined(Box::new(node)));
         }
-        survey
+        answers
     }
 
-    fn verdict(survey: &Survey, me: char) -> String {
-        let candidates = survey.candidates(&node(me), THREE);
-        candidates.and_then(|all| survey.check_agreement(&node(me), THREE, &all)).err().unwrap_or("create".into())
+    fn verdict(answers: &SeedAnswers, me: char) -> String {
+        let candidates = answers.candidates(&node(me), THREE);
+        candidates.and_then(|all| answers.check_agreement(&node(me), THREE, &all)).err().unwrap_or("create".into())
     }
 
     #[test]
     fn the_first_node_creates_the_cluster_once_all_agree() {
-        let with = |third: Unjoined| survey([empty('b', "abc"), empty('a', "abc"), empty('b', "abc"), third]);
+        let with = |third: Unjoined| answers_of([empty('b', "abc"), empty('a', "abc"), empty('b', "abc"), third]);
         let restored = Candidate { restore: Some(Default::default()), ..node('c') };
         let clone = Candidate { key: "b".into(), ..node('c') };
         for (third, me, expected) in [
@@ -248,9 +248,9 @@ mod tests {
             ("all:1", "10.0.0.9:1", Answer::Silent(String::new()), false),
             ("other:1", "[::1]:1", Answer::Silent(String::new()), false),
         ] {
-            let mut survey = survey(['a', 'b', 'c'].map(|name| empty(name, "abc")));
-            survey.record(seed, address, answer);
-            assert_eq!(verdict(&survey, 'a') == "create", creates, "{seed} {address}");
+            let mut answers = answers_of(['a', 'b', 'c'].map(|name| empty(name, "abc")));
+            answers.record(seed, address, answer);
+            assert_eq!(verdict(&answers, 'a') == "create", creates, "{seed} {address}");
         }
     }
 }
