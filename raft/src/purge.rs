@@ -129,7 +129,8 @@ pub(crate) fn limited_by_disk(config: &RaftConfig, free: u64, groups: usize) -> 
     }
 }
 
-/// Records a watermark. If a counter went backwards, the replica was removed and added again, so older watermarks are dropped.
+/// Records a watermark. If a counter went backwards, the replica was removed and added again, so older watermarks are
+/// dropped.
 fn record_watermark(watermarks: &mut VecDeque<FlushWatermark>, now: FlushWatermark) {
     if watermarks.back().is_some_and(|last| last.bytes > now.bytes || last.index > now.index) {
         watermarks.clear();
@@ -175,8 +176,8 @@ fn slowest_live_replica(
     let (replicas, acks) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
     let live = |node| acks.get(node).copied().flatten().is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT);
     let near = |index: u64| {
-        // If the replica is behind even the oldest watermark, use that watermark. The replica lacks at least the bytes that were
-        // appended since then.
+        // If the replica is behind even the oldest watermark, use that watermark. The replica lacks at least the bytes
+        // that were appended since then.
         let watermark = watermarks.iter().rev().find(|watermark| watermark.index <= index).or(watermarks.front());
         let behind = watermark.map_or(0, |watermark| now.bytes - watermark.bytes);
         behind <= config.keep_log_for_slow_bytes.saturating_add(group.inner.shared.catch_up_bytes())

@@ -269,7 +269,7 @@ impl Run {
 
     /// Returns whether a workflow limit keeps the run's tasks from workers; see [`crate::start_queue`].
     pub fn waits_for_limit(&self) -> bool {
-        self.head.start_queue.as_ref().is_some_and(|admission| admission.is_waiting)
+        self.head.start_queue.as_ref().is_some_and(|state| state.is_waiting)
     }
 
     /// Returns whether the first workflow task is waiting for a start delay, cron time or retry backoff.

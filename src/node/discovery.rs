@@ -1,8 +1,8 @@
 //! How a node with an empty data directory finds its cluster, or agrees with other such nodes to create one.
 //!
 //! # Contract
-//! The node sends a join request to every address of every seed, again and again. A member accepts it. A node that is in
-//! no cluster responds with its *key*, which is random and identifies its data directory. A cluster is created only
+//! The node sends a join request to every address of every seed, again and again. A member accepts it. A node that is
+//! in no cluster responds with its *key*, which is random and identifies its data directory. A cluster is created only
 //! when:
 //!
 //! 1. every seed has responded that it is in no cluster, because silence never means empty;
@@ -17,7 +17,7 @@
 //!
 //! | race | why there is only one cluster |
 //! | --- | --- |
-//! | two nodes collect promises | a node gives up its own attempt when it makes a later promise |
+//! | two nodes collect promises | a node aborts its own attempt when it makes a later promise |
 //! | a node's seeds change after it promised | each of its promises must include the nodes of the one before |
 //! | the founder is wiped, and nobody has its cluster | that cluster never had a quorum; the nodes start over |
 //! | the founder is wiped, and its response is in flight | a promise voids the responses to earlier requests |

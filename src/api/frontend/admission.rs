@@ -168,7 +168,7 @@ impl Endpoint {
         if let Some(reason) = frontend.health().not_serving_reason().filter(|_| !rpc.is_for_operators()) {
             return Err(errors::not_serving(reason));
         }
-        // The caller has already given up and may retry, so starting the work now could duplicate it.
+        // The caller has already timed out and may retry, so starting the work now could duplicate it.
         if call.deadline.is_some_and(|deadline| deadline <= call.started) {
             return Err(errors::deadline_exceeded());
         }
@@ -447,8 +447,8 @@ impl Frontend {
     }
 }
 
-/// Completes when a long poll must end because its namespace is deleted, or because the migration proxy would now forward or
-/// queue it. Returns the error for a client.
+/// Completes when a long poll must end because its namespace is deleted, or because the migration proxy would now
+/// forward or queue it. Returns the error for a client.
 async fn departure(frontend: &Frontend, rpc: &Rpc, policy: &Policy, namespace: &record::Namespace) -> Rejection {
     let interrupts: fn(Phase) -> bool = match policy.long_poll {
         LongPoll::Task if rpc.name == "PollActivityTaskQueue" => |phase| phase.is_remote() || phase.pauses_activities(),

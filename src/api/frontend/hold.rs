@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A held cluster serves reads and rejects the work of applications; [`HoldKind`] says what else it accepts. Polls wait
-//! as usual, and get no tasks but queries. This check only spares the shards, which have the last word
+//! as usual, and get no tasks but queries. This check only saves work: the shards enforce the hold
 //! (`shard/actor/hold.rs`).
 
 use std::time::Duration;

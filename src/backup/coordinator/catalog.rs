@@ -297,7 +297,7 @@ impl Catalog {
         }
     }
 
-    /// Records that the points of a base within `gap` cannot be restored. If new points use that base, it is given up.
+    /// Records that the points of a base within `gap` cannot be restored. If new points use that base, it is abandoned.
     pub fn note_damage(&mut self, base_id: &str, mut gap: Gap, state: &State, now: UnixNanos) {
         match self.progress.point.as_ref().filter(|newest| newest.base_id != base_id) {
             Some(newest) => gap.until = gap.until.or(newest.time),

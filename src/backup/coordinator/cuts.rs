@@ -2,9 +2,10 @@
 //!
 //! # Contract
 //! A pause lasts for one round trip to the slowest leader (`bristlecone_raft`, `gate.rs`). None is attempted unless a
-//! round of reports has just found a leader for every group, quickly enough. Each miss allows a longer pause, so that a busy
-//! cluster still gets its restore points, and each failed pause doubles the backoff before the next attempt. The limit
-//! that worked is kept until the leaders respond much faster. An idle cluster is paused only to end a run or a base.
+//! round of reports has just found a leader for every group, quickly enough. Each miss allows a longer pause, so that a
+//! busy cluster still gets its restore points, and each failed pause doubles the backoff before the next attempt. The
+//! limit that worked is kept until the leaders respond much faster. An idle cluster is paused only to end a run or a
+//! base.
 //!
 //! A split is a proposal, so it waits at a closed gate. If it had passed before, its child may have written without
 //! being paused. The parent's position then lacks the child's slots, and a cut that lacks a slot is taken again.
@@ -124,7 +125,7 @@ impl Session<'_> {
         Ok(Round::Done)
     }
 
-    /// Gives up a log that costs too much, and starts a new base if one is needed.
+    /// Abandons a log that costs too much, and starts a new base if one is needed.
     fn plan(&self, state: &State, reports: &LeaderReports) -> Attempt {
         let (now, positions) = (self.now(), reports.positions());
         let (view, bytes_max) = (self.agent.context().meta.view(), self.agent.settings().unshipped_bytes_max);

@@ -11,6 +11,7 @@ use futures::stream;
 use tokio::time::Instant;
 
 use super::catalog::{Catalog, Cut};
+use super::leader_reports::Consistency;
 use super::{Attempt, Session, Step};
 use crate::{Error, PointSelector};
 
@@ -83,7 +84,7 @@ impl Session<'_> {
                 && point.writers.last().is_some_and(|writer| !catalog.progress().writers.contains(writer))
         });
         // Confirmed after the read, these positions include the points of all earlier coordinators.
-        let own = self.leader_reports(super::leader_reports::Consistency::Linearizable).await?.positions();
+        let own = self.leader_reports(Consistency::Linearizable).await?.positions();
         let own_index = |at: &GroupPosition| Some(own.get(&at.extent?.group_id)?.index);
         let is_ahead = point.groups.iter().any(|at| own_index(at).is_some_and(|index| index < at.index));
         Ok((is_unknown || is_ahead).then_some(name.id))

@@ -42,6 +42,7 @@ use tokio::time::Instant;
 
 use self::access::Uploaders;
 use self::catalog::Catalog;
+use self::leader_reports::Consistency;
 use crate::Repository;
 use crate::agent::BackupAgent;
 
@@ -223,7 +224,7 @@ impl Session<'_> {
     async fn note_upload(&self, step: Step, outcome: Attempt) {
         if !self.note(step, outcome) {
             RETRY.begin().pause().await;
-            drop(self.leader_reports(leader_reports::Consistency::Local).await);
+            drop(self.leader_reports(Consistency::Local).await);
         }
     }
 }

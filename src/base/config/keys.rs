@@ -208,7 +208,7 @@ keys! {
     "component.callbacks.retryPolicy.maxInterval": Cluster, milliseconds, core.callbacks.retry_ms_max;
     /// Timeout of one attempt to deliver a callback.
     "component.callbacks.request.timeout": Destination, milliseconds, outbound.callback_timeout_ms;
-    /// Age at which a failing callback is given up, once retention has removed its run.
+    /// Age at which a failing callback is dropped, once retention has removed its run.
     "bristlecone.callbackExpiration": Namespace, milliseconds, outbound.callback_expiration_ms;
     /// Maximum concurrent outbound calls of a namespace to one destination, per node.
     "history.outboundQueue.groupLimiter.concurrency": Destination, number, outbound.destination_calls_max;

@@ -30,7 +30,7 @@ const BREAKER_TIMEOUT_MS: i64 = 60_000;
 pub struct OutboundSettings {
     /// Timeout of one attempt to deliver a callback (`component.callbacks.request.timeout`).
     pub callback_timeout_ms: i64,
-    /// Age at which a failing callback is given up, once its run is gone (`bristlecone.callbackExpiration`).
+    /// Age at which a failing callback is dropped, once its run is gone (`bristlecone.callbackExpiration`).
     pub callback_expiration_ms: i64,
     /// Maximum concurrent calls to one destination (`history.outboundQueue.groupLimiter.concurrency`).
     pub destination_calls_max: usize,

@@ -3,7 +3,7 @@
 //! # Contract
 //! Four times a second, a task records how late it was woken or how long a write has been waiting for the disk,
 //! whichever is greater. A node that is consistently late while its peers are not is stalled, for example by a
-//! container limit, a noisy neighbour or a failing disk. A stalled node gives up leadership, because a slow leader
+//! container limit, a noisy neighbour or a failing disk. A stalled node transfers leadership, because a slow leader
 //! delays every request, whereas a slow follower delays none. If all nodes are late, the cause is load, and leadership
 //! stays where it is. Nodes compare their median delays, so a single long pause, such as a suspended process, has no
 //! effect. Overloaded nodes are late in turns, so each reports its recent peak to the others.

@@ -12,7 +12,7 @@ use super::{ClusterView, GroupView};
 pub struct MoveView {
     /// The shard's group id.
     pub group: u64,
-    /// The node that gives up its replica, if any.
+    /// The node that loses its replica, if any.
     pub source: Option<u64>,
     /// The node that gets a replica, if any.
     pub target: Option<u64>,

@@ -91,7 +91,7 @@ fn maintenance(label: &str, node: &NodeView) -> Vec<Finding> {
         found.push(kinds::RECENT_REPAIRS.found(summary));
     }
     if node.state == "draining" {
-        let finding = kinds::DRAINED.found(format!("{label} is drained, so it gives up the groups that it leads"));
+        let finding = kinds::DRAINED.found(format!("{label} is drained, so it transfers leadership of its groups"));
         found.push(finding.command(format_args!("cluster undrain {id}")));
     } else if node.state == "leaving" {
         let finding = kinds::LEAVING.found(format!("{label} is leaving the cluster"));

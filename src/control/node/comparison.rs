@@ -8,7 +8,7 @@
 //! - A replica is repaired only if at least two others agree, among them a majority of the group's voters. Any other
 //!   difference is a *dispute*, which is only reported.
 //! - A comparison fails if the shard has split since the map that it began with, because it would miss the rows that
-//!   the shard has given up.
+//!   moved to the child shard.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

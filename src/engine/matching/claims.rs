@@ -110,7 +110,7 @@ impl Queues {
         outcome
     }
 
-    /// Asks the task's shard to start it for the matched poll, and later settles the match with the outcome.
+    /// Asks the task's shard to start it for the matched poll, and later completes the match with the outcome.
     pub(super) fn claim(&self, matched: Match) {
         let node = matched.node;
         let mut claims = self.inner.claims.lock();

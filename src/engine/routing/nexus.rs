@@ -40,7 +40,7 @@ impl Router {
             links: completion.links,
         };
         self.call(&entity, request, deadline).await.map_err(|rejection| match rejection.code {
-            // A handler would give up on this code, and the caller would wait forever after its release.
+            // A handler would not retry this code, and the caller would wait forever after its release.
             code::FAILED_PRECONDITION => Rejection { code: code::UNAVAILABLE, ..rejection },
             _ => rejection,
         })

@@ -7,7 +7,7 @@
 //! The clock jumps to the next deadline of an entity, or to the end of a sleep if that is earlier, when:
 //! - nothing is due, and no workflow task, query or message between entities is in flight, and
 //! - there are at least as many unlocking sleeps as locks and activity attempts together. An activity that sleeps thus
-//!   gives up its own hold on time, as it does on Temporal's test server.
+//!   releases its own hold on time, as it does on Temporal's test server.
 //!
 //! A task that waits for a worker is in flight too, until it has been the only obstacle for [`UNPOLLED_AFTER`]. It then
 //! counts as *unpolled*, the log names its workflow, and the clock goes on without it.

@@ -1,8 +1,8 @@
 //! Derives permit rows, which count the running attempts and workflows that have a concurrency limit.
 //!
 //! # Contract
-//! An attempt has a row from its start until it ends or its run closes. A workflow has one from its
-//! dequeuing until it closes. No operation frees a permit explicitly, so none can forget to, or do it twice.
+//! An attempt has a row from its start until it ends or its run closes. A workflow has one from when it
+//! is dequeued until it closes. No operation frees a permit explicitly, so none can forget to, or do it twice.
 
 use alloc::vec::Vec;
 

@@ -92,7 +92,7 @@ async fn monitor(ctx: Arc<ReconcilerContext>, env: Env) {
         }
         for (group_id, range) in repair.disputes() {
             let report = compare(&ctx, group_id, range.clone()).await;
-            // The comparison has left out the rows that the shard gave up before it began.
+            // The comparison has left out the rows that an earlier split moved to another shard.
             ctx.control.reassign_disputes();
             if report.is_some_and(|report| !report.is_disputed && report.skipped.is_empty()) {
                 tracing::info!(group = group_id, "the replicas are no longer in dispute");

@@ -9,7 +9,7 @@
 //! - The first failed write or sync stops the log permanently. Every pending and later callback receives the error,
 //!   nothing is retried, and the [`Log::on_poisoned`] hooks are called.
 //! - Acknowledged data is never dropped silently. If it cannot be read back, opening or reading the log fails with
-//!   [`LogError::Corrupt`]. A sync watermark (`sync_watermark`) extends this guarantee to the tail of the log.
+//!   [`LogError::Corrupt`]. A watermark (`sync_watermark`) extends this guarantee to the tail of the log.
 //! - Only one `Log` may use a directory. Its owner must hold the lock on the data directory.
 //!
 //! # Design
@@ -31,7 +31,7 @@
 //! | a batch is written | the whole batch in the page cache | `recover` rewrites and syncs it before using it |
 //! | a sync fails | clean pages that may not be on disk | same as above |
 //! | a sync, before the callbacks | the batch | the caller finds it in the log |
-//! | the sync watermark is written but not synced | that watermark or an earlier one | the log extends at least that far |
+//! | the sync watermark is written but not synced | that or an earlier one | the log extends at least that far |
 //! | part of a new segment file is created | a `*.new` file | removed on open |
 //! | a new segment file is renamed | a blank file, or none | used as a spare |
 //! | part of a segment's first batch is written | a torn batch | the file is recorded blank and used as a spare |

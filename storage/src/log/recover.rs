@@ -3,7 +3,8 @@
 //! # Contract
 //! - Every segment from the first live one to the last must exist. Each segment records where its predecessor ends.
 //!   [`super::scan`] determines where the last one ends.
-//! - The log must extend at least to its sync watermark ([`super::sync_watermark`]), and no spare file may hold a later batch.
+//! - The log must extend at least to its sync watermark ([`super::sync_watermark`]), and no spare file may hold a later
+//!   batch.
 //! - A corruption error names the file that is corrupt or missing.
 //! - Nothing is written until the whole log has been read and verified.
 //! - The last batch is rewritten unchanged and synced. The previous process may have crashed before syncing it, or its
@@ -109,8 +110,8 @@ pub(super) fn recover(
     Ok(Recovered { state, position })
 }
 
-/// Reads the log from `found` without writing. Also returns why the log may have lost its tail, if `watermark` or a spare
-/// file shows that.
+/// Reads the log from `found` without writing. Also returns why the log may have lost its tail, if `watermark` or a
+/// spare file shows that.
 pub(super) fn inspect(
     files: &Files,
     found: Vec<Arc<SegmentFile>>,
@@ -158,8 +159,8 @@ fn check_watermark(
     if batch == watermark.batch && hash_chain != watermark.hash_chain {
         return corrupt(format!("batch {batch} differs from the one that was synced"));
     }
-    // After a power loss the watermark may lag behind the log. A truncated file may therefore have lost synced batches even
-    // if it still contains the marked batch.
+    // After a power loss the watermark may lag behind the log. A truncated file may therefore have lost synced batches
+    // even if it still contains the marked batch.
     match claims.get(&watermark.segment).map(|claim| &claim.file) {
         Some(file) if file.bytes < watermark.segment_bytes => {
             Err(file

@@ -1,8 +1,8 @@
 //! The sync watermark: a small file next to the log's directory that records the last synced batch.
 //!
 //! # Contract
-//! From the segments alone, recovery cannot tell whether the last batches were lost or were never written. The watermark
-//! makes that possible:
+//! From the segments alone, recovery cannot tell whether the last batches were lost or were never written. The
+//! watermark makes that possible:
 //! - It is written after a batch is synced and before its callbacks run. It therefore never claims more than is
 //!   durable, and after a process crash it covers everything that was acknowledged.
 //! - It is not synced on the commit path. It is synced on open, on close, when a segment begins, and every
@@ -45,8 +45,8 @@ const PAGE: usize = 4096;
 const FIXED: usize = 40;
 const FILES_MAX: usize = (SECTOR - FIXED) / 4;
 
-/// An operator writes this text into the watermark file to have the watermark rebuilt from the segments. Unlike a missing or
-/// empty file, this content cannot result from corruption.
+/// An operator writes this text into the watermark file to have the watermark rebuilt from the segments. Unlike a
+/// missing or empty file, this content cannot result from corruption.
 const REBUILD: &[u8] = b"rebuild";
 
 /// Returns the path of the sync watermark for the log in `dir`.
@@ -112,7 +112,8 @@ impl Position {
     }
 }
 
-/// Reads the watermark. Returns `None` if the file is missing and not `required`, or if the operator requested a rebuild.
+/// Reads the watermark. Returns `None` if the file is missing and not `required`, or if the operator requested a
+/// rebuild.
 pub(super) fn read(vfs: &dyn Vfs, path: &Path, how: Open, required: bool) -> Result<Option<Position>, LogError> {
     let corrupt = |what: String| LogError::from(Corruption { file: path.to_owned(), offset: 0, what });
     let unreadable = |error: io::Error| corrupt(format!("the sync watermark cannot be read: {error}"));

@@ -95,11 +95,11 @@ impl Writer {
         self.close();
     }
 
-    /// Syncs the sync watermark on a clean shutdown, so that it is exact.
+    /// Syncs the watermark on a clean shutdown, so that it is exact.
     fn close(&self) {
         let is_clean = matches!(self.shared.state.lock().phase, Phase::Closing);
         if is_clean && let Err(error) = flush_watermark(&self.shared) {
-            tracing::warn!(%error, "failed to sync the sync watermark while closing the log");
+            tracing::warn!(%error, "failed to sync the watermark while closing the log");
         }
     }
 

@@ -1,7 +1,8 @@
 //! No more workflows run than their limit allows, and no permit leaks.
 //!
 //! A run counts as running once its history has a started workflow task, so the check relies neither on the permit rows
-//! nor on the run's own start queue state. Children may use the permits of their parents, so only top-level runs are checked.
+//! nor on the run's own start queue state. Children may use the permits of their parents, so only top-level runs are
+//! checked.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! `FinalizeUpgrade` raises the cluster's feature level, after which no member can be rolled back.
 //!
 //! # Contract
-//! It asks the members for their levels, locks their data directories, and then commits the level (`metadata::feature_level`).
+//! It asks the members for their levels, locks their data directories, and then commits the level
+//! (`metadata::feature_level`).
 //!
 //! | failure during | state | recovery |
 //! | --- | --- | --- |

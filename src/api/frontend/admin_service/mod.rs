@@ -219,8 +219,8 @@ impl Admin {
         Err(reply::failed_precondition(format!("this cluster {problem}")))
     }
 
-    /// Permanently removes a member, unless a concurrent removal has made the reports stale. A running node is shut down
-    /// gracefully first, because after its removal the other nodes reject its connections and it cannot finish its
+    /// Permanently removes a member, unless a concurrent removal has made the reports stale. A running node is shut
+    /// down gracefully first, because after its removal the other nodes reject its connections and it cannot finish its
     /// work.
     async fn remove(
         &self,

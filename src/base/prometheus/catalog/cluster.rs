@@ -30,7 +30,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("cluster_moves_started", "Moves of replicas that this node planned, or was asked for by an operator.")
         .by(&["reason"])
         .zeroed(&[&["factor", "leave", "rebuild", "drain", "spread", "disk", "balance", "operator"]]),
-    counter("cluster_moves_abandoned", "Moves that this node gave up as the metadata leader.")
+    counter("cluster_moves_abandoned", "Moves that this node aborted as the metadata leader.")
         .by(&["reason"])
         .zeroed(&[&["target_down", "target_full", "target_leaving", "target_unreachable", "obsolete"]]),
     counter("cluster_automatic_splits", "Splits that this node began as the metadata leader.")

@@ -382,7 +382,7 @@ impl<'a> Plan<'a> {
         shard.replicas.iter().copied().filter(departs).min_by_key(|node| (self.is_live(*node), *node == actual.leader))
     }
 
-    /// Returns the voter that a shard misses least, once it has gained `target`, which may be 0.
+    /// Returns the best voter to remove from a shard once it has gained `target`, which may be 0.
     fn least_useful(&self, shard: &Shard, actual: &ObservedShard, target: u64) -> Option<u64> {
         shard.replicas.iter().copied().max_by_key(|&source| {
             let is_broken = !self.is_live(source) || actual.suspended.contains(&source);

@@ -48,7 +48,7 @@ pub(crate) fn record_outcome(draft: &mut Draft<'_>, run_id: &str, event: History
         },
         Some(A::ActivityTaskFailedEventAttributes(a)) => {
             let retry_state = a.retry_state();
-            // Without a failure, a client would take the outcome for that of an open run.
+            // Without a failure, a client would conclude that the run is still open.
             let missing =
                 || Failure { message: "activity task failed without failure details".into(), ..Failure::default() };
             failed(Status::Failed, Some(a.failure.unwrap_or_else(missing)), retry_state, true, Some(a.identity))

@@ -18,7 +18,7 @@ use super::read::DueCall;
 use super::scheduler::Epoch;
 use super::{callback, nexus};
 
-/// How long an outcome is offered to an overloaded shard, before the attempt is given up and made again later.
+/// How long an outcome is offered to an overloaded shard, before the attempt is abandoned and retried later.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const REPORT_RETRY: RetryPolicy = RetryPolicy::constant("outbound_report", Duration::from_millis(100));
 
