@@ -14,6 +14,7 @@ use std::time::Duration;
 use bristlecone_archive as archive;
 use bristlecone_archive::{Archive, History, Position, Run, Search};
 use bristlecone_base::token::ListPageToken;
+use bristlecone_engine::routing::EventOrder;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, HistoryPageToken, Rejection};
 use bristlecone_proto::node::EventPage;
@@ -24,7 +25,7 @@ use bristlecone_proto::{Message, Name};
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
-use super::history::{Direction, HistoryRead, HistoryResponse, HistorySource};
+use super::history::{HistoryRead, HistoryResponse, HistorySource};
 use super::visibility::{self, Page};
 use super::{Call, Frontend, Result, errors};
 
@@ -52,13 +53,13 @@ impl Frontend {
         call: &Call,
         namespace: &Namespace,
         reading: HistoryRead,
-        direction: Direction,
+        order: EventOrder,
     ) -> Result<HistoryResponse> {
         if !self.may_read_archived_history(call, namespace, &reading) {
-            return reading.page(direction, self, call, self.tokens()).await;
+            return reading.page(order, self, call, self.tokens()).await;
         }
         // Boxed, so that it does not enlarge the calls that never read an archive.
-        Box::pin(self.read_history_or_archive(call, namespace, reading, direction)).await
+        Box::pin(self.read_history_or_archive(call, namespace, reading, order)).await
     }
 
     /// Returns a page of the archived executions that match a visibility query.
@@ -112,11 +113,11 @@ impl Frontend {
         call: &Call,
         namespace: &Namespace,
         reading: HistoryRead,
-        direction: Direction,
+        order: EventOrder,
     ) -> Result<HistoryResponse> {
         let close_time = reading.token.as_ref().and_then(|token| token.archived_close_time);
         if close_time.is_none() {
-            match reading.clone().page(direction, self, call, self.tokens()).await {
+            match reading.clone().page(order, self, call, self.tokens()).await {
                 Err(rejection) if is_missing_run(&rejection) => {}
                 outcome => return outcome,
             }
@@ -130,7 +131,7 @@ impl Frontend {
             };
             let not_found = || reply::workflow_not_found(workflow_id, run_id);
             let history = archive.open_history(&run.ok_or_else(not_found)?).await.map_err(rejection)?;
-            reading.clone().page(direction, &history.ok_or_else(not_found)?, call, self.tokens()).await
+            reading.clone().page(order, &history.ok_or_else(not_found)?, call, self.tokens()).await
         };
         self.within_limits(&HISTORY, call, namespace, read).await
     }
@@ -213,9 +214,10 @@ impl HistorySource for History {
         _: &EntityId,
         token: &HistoryPageToken,
         events_max: u32,
-        reverse: bool,
+        order: EventOrder,
         _: Instant,
     ) -> Result<EventPage> {
+        let reverse = order == EventOrder::NewestFirst;
         if token.end_event_id > self.next_event_id {
             // The earlier pages came from a history that a restore from a backup has since replaced.
             return Err(errors::bad_history_token());

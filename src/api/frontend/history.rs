@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use bristlecone_base::config::Settings;
 use bristlecone_base::token::{BadToken, Tokens};
+use bristlecone_engine::routing::EventOrder;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, HistoryPageToken, TaskPaging};
 use bristlecone_proto::node::EventPage;
@@ -83,13 +84,6 @@ impl HistoryResponse {
     }
 }
 
-/// The order in which a history is read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Direction {
-    OldestFirst,
-    NewestFirst,
-}
-
 /// A source of history events.
 pub(super) trait HistorySource: Sync {
     /// Returns the end of a run's history. With `wait_after`, first waits until the history grows past that event id,
@@ -108,7 +102,7 @@ pub(super) trait HistorySource: Sync {
         entity: &EntityId,
         token: &HistoryPageToken,
         events_max: u32,
-        reverse: bool,
+        order: EventOrder,
         deadline: Instant,
     ) -> impl Future<Output = Result<EventPage>> + Send;
 
@@ -180,17 +174,17 @@ impl HistoryRead {
         self.token.as_ref().map_or(&self.execution.run_id, |token| &token.run_id)
     }
 
-    /// Reads a page in either direction.
+    /// Reads a page in either order.
     pub async fn page(
         self,
-        direction: Direction,
+        order: EventOrder,
         source: &impl HistorySource,
         call: &Call,
         tokens: &Tokens,
     ) -> Result<HistoryResponse> {
-        match direction {
-            Direction::OldestFirst => self.forward(source, call, tokens).await,
-            Direction::NewestFirst => self.backward(source, call, tokens).await,
+        match order {
+            EventOrder::OldestFirst => self.forward(source, call, tokens).await,
+            EventOrder::NewestFirst => self.backward(source, call, tokens).await,
         }
     }
 
@@ -219,7 +213,9 @@ impl HistoryRead {
                 token_at(&self.entity, &end, 1)
             }
         };
-        let page = source.events(&self.entity, &token, self.page_events, true, call.work_deadline()).await?;
+        let page = source
+            .events(&self.entity, &token, self.page_events, EventOrder::NewestFirst, call.work_deadline())
+            .await?;
         let mut events = Vec::new();
         for batch in page.batches {
             let batch = History::decode(batch).map_err(|_| corrupt_history())?;
@@ -258,7 +254,9 @@ impl HistoryRead {
             let next = token.running.then_some(token);
             return Ok(Page { batches: Vec::new(), next });
         }
-        let page = source.events(&self.entity, &token, self.page_events, false, call.work_deadline()).await?;
+        let page = source
+            .events(&self.entity, &token, self.page_events, EventOrder::OldestFirst, call.work_deadline())
+            .await?;
         let mut batches = page.batches;
         if page.next_event_id != 0 && page.next_event_id < token.end_event_id {
             token.next_event_id = page.next_event_id;
@@ -318,7 +316,9 @@ impl HistoryRead {
             return Ok(Page { batches: Vec::new(), next: self.wait.then_some(token) });
         }
         let last = if end.last_batch.is_empty() {
-            let page = source.events(&self.entity, &token, PAGE_EVENTS_MAX, false, call.work_deadline()).await?;
+            let page = source
+                .events(&self.entity, &token, PAGE_EVENTS_MAX, EventOrder::OldestFirst, call.work_deadline())
+                .await?;
             page.batches.into_iter().next_back().ok_or_else(corrupt_history)?
         } else {
             end.last_batch
@@ -363,11 +363,11 @@ impl HistorySource for Frontend {
         entity: &EntityId,
         token: &HistoryPageToken,
         events_max: u32,
-        reverse: bool,
+        order: EventOrder,
         deadline: Instant,
     ) -> Result<EventPage> {
         let (first, end) = (token.next_event_id, token.end_event_id);
-        self.history().read_events(entity, &token.run_id, first, end, events_max, reverse, deadline).await
+        self.history().read_events(entity, &token.run_id, first, end, events_max, order, deadline).await
     }
 }
 

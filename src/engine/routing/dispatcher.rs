@@ -42,7 +42,7 @@ use tokio::time::Instant;
 use super::errors::{corrupt_history, overloaded, peer_failure, unavailable};
 use super::metrics::Request;
 use super::requests::StandaloneStart;
-use super::{HistoryClient, Result, Router, new_id};
+use super::{EventOrder, HistoryClient, Result, Router, new_id};
 use crate::matching::{Delivered, QueueSeries, Queues};
 
 /// Maximum number of events that are read for the first history page of a workflow task.
@@ -344,7 +344,9 @@ impl TaskDispatcher {
         let run_id = started.token.as_ref().map(|token| token.run_id.clone()).unwrap_or_default();
         let (first, end) = (started.first_event_id, started.next_event_id);
         let events = if batches.is_empty() {
-            self.history.read_events(entity, &run_id, first, end, PAGE_EVENTS, false, deadline).await?
+            self.history
+                .read_events(entity, &run_id, first, end, PAGE_EVENTS, EventOrder::OldestFirst, deadline)
+                .await?
         } else {
             EventPage { batches, next_event_id: 0 }
         };

@@ -25,6 +25,15 @@ use crate::shard::history::{EventRange, ReadError, find_event};
 const DEADLINE_GRACE: Duration = Duration::from_secs(2);
 const RETRY: RetryPolicy = RetryPolicy::constant("history_read", Duration::from_millis(50));
 
+/// The order in which a history is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EventOrder {
+    /// Ascending event ids.
+    OldestFirst,
+    /// Descending event ids.
+    NewestFirst,
+}
+
 /// Reads and follows workflow histories. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct HistoryClient {
@@ -73,9 +82,8 @@ impl HistoryClient {
         typed_reply::<HistoryHead>(reply)
     }
 
-    /// Reads whole batches that contain events in `first..end`, up to `max_events` or 2 MiB. Batches are oldest first,
-    /// or newest first with `reverse`. The page's `next_event_id` is the next `first` (with `reverse`, the next `end`),
-    /// or 0 on the last page.
+    /// Reads whole batches that contain events in `first..end`, up to `max_events` or 2 MiB. Batches are in `order`.
+    /// The page's `next_event_id` is the next `first` (if newest first, the next `end`), or 0 on the last page.
     ///
     /// # Errors
     /// `NOT_FOUND` if the run was deleted, `RESOURCE_EXHAUSTED` if there is no memory for the page, and `UNAVAILABLE`
@@ -88,7 +96,7 @@ impl HistoryClient {
         first: i64,
         end: i64,
         max_events: u32,
-        reverse: bool,
+        order: EventOrder,
         deadline: Instant,
     ) -> Result<EventPage> {
         let read = HistoryRead {
@@ -97,7 +105,7 @@ impl HistoryClient {
             first_event_id: first,
             end_event_id: end,
             max_events,
-            reverse,
+            reverse: order == EventOrder::NewestFirst,
             group_id: 0,
             generation: 0,
         };
@@ -152,7 +160,8 @@ impl HistoryClient {
         event_id: i64,
         deadline: Instant,
     ) -> Result<Option<Attributes>> {
-        let page = self.read_events(entity, run_id, event_id, event_id + 1, 1, false, deadline).await?;
+        let page =
+            self.read_events(entity, run_id, event_id, event_id + 1, 1, EventOrder::OldestFirst, deadline).await?;
         find_event(page, event_id).map_err(|error| corrupt_history(&error))
     }
 

@@ -37,7 +37,7 @@ use bristlecone_storage::runtime::Entropy;
 
 pub use dispatcher::TaskDispatcher;
 pub use errors::{deadline_exceeded, overloaded};
-pub use history::HistoryClient;
+pub use history::{EventOrder, HistoryClient};
 pub use namespace_data::NamespaceData;
 pub use principal::on_behalf_of;
 pub use requests::EntityRequest;

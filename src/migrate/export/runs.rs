@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use bristlecone_engine::migration::RUNS_PER_SLOT;
+use bristlecone_engine::routing::EventOrder;
 use bristlecone_machine::reply::code;
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::entity::EntityId;
@@ -196,7 +197,15 @@ impl Export<'_> {
         };
         let (mut digests, mut first, end) = (Vec::new(), 1, run.next_event_id);
         while first != 0 {
-            let read = self.ctx.history.read_events(&entity, &run.run_id, first, end, PAGE_EVENTS, false, deadline());
+            let read = self.ctx.history.read_events(
+                &entity,
+                &run.run_id,
+                first,
+                end,
+                PAGE_EVENTS,
+                EventOrder::OldestFirst,
+                deadline(),
+            );
             let page = match read.await {
                 Err(rejection) if rejection.code == code::NOT_FOUND => return Ok(None),
                 page => page?,

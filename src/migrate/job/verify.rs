@@ -1,5 +1,6 @@
 //! Compares the history of every copied run with its original, and marks it dirty if they differ.
 
+use bristlecone_engine::routing::EventOrder;
 use bristlecone_proto::entity::{EntityId, ImportProgress};
 use bristlecone_proto::migration::{Verification, finding};
 use bristlecone_proto::node::migration_change::Kind;
@@ -116,8 +117,11 @@ impl Session<'_> {
 
     /// Returns some of the copy's events in `first..end`, beginning with the first.
     pub async fn events(&self, entity: &EntityId, run_id: &str, first: i64, end: i64) -> Result<Vec<HistoryEvent>> {
-        let page =
-            self.ctx.history.read_events(entity, run_id, first, end, PAGE_EVENTS, false, call_deadline()).await?;
+        let page = self
+            .ctx
+            .history
+            .read_events(entity, run_id, first, end, PAGE_EVENTS, EventOrder::OldestFirst, call_deadline())
+            .await?;
         let mut events = Vec::new();
         for batch in page.batches {
             let batch = History::decode(batch)

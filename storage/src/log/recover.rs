@@ -160,7 +160,7 @@ fn check_watermark(
         return corrupt(format!("batch {batch} differs from the one that was synced"));
     }
     // After a power loss the watermark may lag behind the log. A truncated file may therefore have lost synced batches
-    // even if it still contains the marked batch.
+    // even if it still contains the recorded batch.
     match claims.get(&watermark.segment).map(|claim| &claim.file) {
         Some(file) if file.bytes < watermark.segment_bytes => {
             Err(file

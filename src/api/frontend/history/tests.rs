@@ -78,9 +78,10 @@ impl HistorySource for Model {
         _: &EntityId,
         token: &HistoryPageToken,
         events_max: u32,
-        reverse: bool,
+        order: EventOrder,
         _: Instant,
     ) -> Result<EventPage> {
+        let reverse = order == EventOrder::NewestFirst;
         let mut batches = self.state.lock().batches.clone();
         batches.retain(|batch| (token.next_event_id..token.end_event_id).contains(&batch[0]));
         if reverse {

@@ -1,8 +1,9 @@
 //! `GetWorkflowExecutionHistory` returns a page of a run's history. `history.rs` implements paging and long polls.
 
+use bristlecone_engine::routing::EventOrder;
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
 
-use crate::frontend::history::{Direction, HistoryRead, HistoryResponse};
+use crate::frontend::history::{HistoryRead, HistoryResponse};
 use crate::frontend::migration_proxy::tokens::history_from_temporal;
 use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
@@ -25,5 +26,5 @@ pub async fn handle(
     reading.filter = filter;
     reading.wait = request.wait_new_event;
     reading.skip_archival = request.skip_archival;
-    frontend.read_history(&call, &namespace.record, reading, Direction::OldestFirst).await
+    frontend.read_history(&call, &namespace.record, reading, EventOrder::OldestFirst).await
 }

@@ -1,8 +1,9 @@
 //! `GetWorkflowExecutionHistoryReverse` returns a page of a run's history, newest event first.
 
+use bristlecone_engine::routing::EventOrder;
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryReverseRequest;
 
-use crate::frontend::history::{Direction, HistoryRead, HistoryResponse};
+use crate::frontend::history::{HistoryRead, HistoryResponse};
 use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
 pub async fn handle(
@@ -16,5 +17,5 @@ pub async fn handle(
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (frontend.tokens(), &*settings);
     let reading = HistoryRead::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
-    frontend.read_history(&call, &namespace.record, reading, Direction::NewestFirst).await
+    frontend.read_history(&call, &namespace.record, reading, EventOrder::NewestFirst).await
 }

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::routing::errors::corrupt_history;
-use crate::routing::{HistoryClient, Result};
+use crate::routing::{EventOrder, HistoryClient, Result};
 
 /// Maximum bytes of events in one message to the shard's leader.
 const MESSAGE_BYTES_MAX: usize = 48 << 20;
@@ -275,7 +275,15 @@ impl<'a> Reader<'a> {
     /// Fills the empty page with at least one event.
     async fn fetch(&mut self, events: usize) -> Result<()> {
         let (first, end, events) = (self.next_event_id, self.run.next_event_id, u32::try_from(events).unwrap_or(1));
-        let read = self.history.read_events(self.entity, &self.run.run_id, first, end, events, false, self.deadline);
+        let read = self.history.read_events(
+            self.entity,
+            &self.run.run_id,
+            first,
+            end,
+            events,
+            EventOrder::OldestFirst,
+            self.deadline,
+        );
         let batches = read.await?.batches;
         self.page_charge.try_resize(batches.iter().map(Bytes::len).sum(), Priority::Normal)?;
         let mut next_id = None;

@@ -1,6 +1,7 @@
 //! Finds the event to which a batch reset rewinds an execution.
 
 use crate::frontend::{Call, Frontend, entity_id, workflow_service as api};
+use bristlecone_engine::routing::EventOrder;
 use bristlecone_machine::time;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::HistoryHead;
@@ -76,13 +77,12 @@ async fn find_workflow_task(
     let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
     let history = frontend.history().history_end(&entity, head, None, deadline).await?;
     let reverse = matches!(which, Which::Last);
+    let order = if reverse { EventOrder::NewestFirst } else { EventOrder::OldestFirst };
     let (mut first, mut end) = (1, history.next_event_id);
     let mut scheduled = None;
     loop {
-        let page = frontend
-            .history()
-            .read_events(&entity, &history.run_id, first, end, PAGE_EVENTS, reverse, deadline)
-            .await?;
+        let page =
+            frontend.history().read_events(&entity, &history.run_id, first, end, PAGE_EVENTS, order, deadline).await?;
         for batch in page.batches {
             let batch = History::decode(batch).map_err(|error| OperationError::Permanent(error.to_string()))?;
             let mut events = batch.events;

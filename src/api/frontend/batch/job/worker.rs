@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::frontend::batch::progress::{json, payloads};
 use crate::frontend::{Call, Frontend, entity_id, workflow_service as api};
 use bristlecone_base::in_flight::InFlight;
+use bristlecone_engine::routing::EventOrder;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
@@ -167,7 +168,7 @@ impl Worker<'_> {
             let page = self
                 .frontend
                 .history()
-                .read_events(&entity, &execution.run_id, next, end, PAGE_EVENTS, false, deadline)
+                .read_events(&entity, &execution.run_id, next, end, PAGE_EVENTS, EventOrder::OldestFirst, deadline)
                 .await?;
             for batch in page.batches {
                 let batch = History::decode(batch).unwrap_or_default();
