@@ -373,7 +373,7 @@ async fn open_log(
     })?;
     let fatal = fatal.clone();
     log.on_poisoned(Box::new(move |error| {
-        drop(fatal.send(FatalError::of(error).context("the log cannot be written")))
+        drop(fatal.send(FatalError::of(error).context("the log cannot be written")));
     }));
     Ok(log)
 }

@@ -276,7 +276,7 @@ impl Workflow<'_> {
             let known = session.inspect(entity, &run_id).await?;
             match self.source.read_run(entity.business_id(), &run_id).await? {
                 None if known.next_event_id > 1 => {
-                    session.ctx.router.remove_copy(entity, &run_id, self.marker_counter).await?
+                    session.ctx.router.remove_copy(entity, &run_id, self.marker_counter).await?;
                 }
                 None => {}
                 Some(run) if run.is_open() => return Ok(Copied::unsettled("a new run began while it was read")),
