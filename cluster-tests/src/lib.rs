@@ -17,6 +17,7 @@ pub mod api;
 pub mod archival;
 pub mod backup;
 pub mod balancer;
+pub mod calls;
 pub mod cluster;
 pub mod disk;
 pub mod flood;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bristlecone_api::frontend::rpcs;
+use bristlecone_cluster_tests::calls::declared;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_proto::grpc::RawCodec;
 use bristlecone_proto::{Message, Name};
@@ -68,9 +68,9 @@ impl Client {
     /// Calls the RPC whose request type is `Q`. Returns DATA_LOSS if the response cannot be decoded.
     pub async fn call<Q: Name, A: Message + Default>(&self, node: usize, request: &Q) -> Result<A, Status> {
         let name = Q::NAME.trim_end_matches("Request");
-        let path = rpcs::all().find(|rpc| rpc.name == name).expect("the table has the RPC").method().path();
+        let path = declared().find(|call| call.name == name).expect("the table has the RPC").path;
         let transient = [Code::Unavailable, Code::ResourceExhausted];
-        let response = self.retried(node, &path, request.encode_to_vec().into(), DEADLINE, &transient).await;
+        let response = self.retried(node, path, request.encode_to_vec().into(), DEADLINE, &transient).await;
         let named = |status: Status| Status::new(status.code(), format!("{}: {}", Q::NAME, status.message()));
         A::decode(response.map_err(named)?).map_err(|error| named(Status::data_loss(error.to_string())))
     }

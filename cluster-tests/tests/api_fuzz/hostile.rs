@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_api::auth::Requirement;
+use bristlecone_cluster_tests::calls::Port;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::jwt::TokenIssuer;
 use bristlecone_cluster_tests::limits::Limit;
@@ -39,7 +39,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::calls::{self, Call, Port};
+use super::calls::{self, Call};
 use super::client::Client;
 use super::generate::Generator;
 use super::value::Names;
@@ -163,16 +163,16 @@ fn terms(cluster: &Cluster, token: &str) -> anyhow::Result<Vec<Value>> {
 /// runs a workflow. Returns the number of those workflows.
 async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client) -> usize {
     let (mut flooded, mut rounds) = (BTreeSet::new(), 0);
-    for call in targets.calls[&Port::Grpc].iter().filter(|call| !call.may_wait) {
-        let (Some(method), Some(input)) = (call.method, &call.input) else { continue };
+    for call in &targets.calls[&Port::Grpc] {
+        let (Some(row), Some(input)) = (call.row.filter(|row| !row.may_wait), &call.input) else { continue };
         let request = full::largest_read(input, ATTACKER);
         let encoded = prost::Message::encode_to_vec(&request).into();
-        if method.requirement != Requirement::NamespaceRead
+        if row.requirement != "NamespaceRead"
             || !attacker.fetch(0, &call.path, encoded).await.is_ok_and(|response| response.len() >= LARGE_BYTES)
         {
             continue;
         }
-        flooded.insert(method.name);
+        flooded.insert(row.name);
         let in_console = targets.calls[&Port::Console].iter().find(|other| other.input == call.input);
         for call in [call, in_console.expect("the console serves every RPC")] {
             let (_, address) = targets.addresses.iter().find(|(port, _)| *port == call.port).expect("it is served");
@@ -246,7 +246,7 @@ fn draw_attack(targets: &Targets, rng: &mut StdRng) -> Attack {
     let calls: Vec<&Call> = targets.calls[&port].iter().filter(|call| call.input.is_some() == wants_rpc).collect();
     let call = *calls.choose(rng).expect("there are calls");
     // The namespace must survive its own admin.
-    let may_end_namespace = call.method.is_some_and(|method| method.name.ends_with("Namespace"));
+    let may_end_namespace = call.row.is_some_and(|row| row.name.ends_with("Namespace"));
     let token = if may_end_namespace { &targets.writer_token } else { &targets.admin_token };
     // Errors quote invalid headers.
     let timeout = if rng.random_bool(0.3) { "9".repeat(4_000) } else { "9999H".to_owned() };

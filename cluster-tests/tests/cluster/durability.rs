@@ -207,7 +207,7 @@ async fn corruption_on_one_node_loses_no_acknowledged_write() {
 async fn rejects_removal_that_would_break_a_quorum() {
     // With a shard for each node, none splits.
     let mut cluster = Cluster::unstarted("quorum", 5);
-    cluster.node(1).flags.push("--shards=5".into());
+    cluster.node(1).flags.push("--test-shards=5".into());
     cluster.start_all();
     cluster.wait_healthy().await;
     let started = start_workflows(&cluster.addresses(), "kept", 12, 10).await;

@@ -240,7 +240,7 @@ fn error_names_the_invalid_variable() {
         ("start", "BRISTLECONE_METRICS_PORT", b"ninety"),
         ("start", "BRISTLECONE_NODE_NAME", b"\xff"),
         ("start", "BRISTLECONE_LISTEN", b"here"),
-        ("start", "BRISTLECONE_SHARDS", b"0"),
+        ("start", "BRISTLECONE_TEST_SHARDS", b"0"),
         ("start", "BRISTLECONE_LOG_LEVEL", b"loud"),
         ("start", "BRISTLECONE_MEMORY_LIMIT", b"1"),
         ("start", "BRISTLECONE_SET", b"limit.maxIDLength=x"),

@@ -135,7 +135,7 @@ async fn shards_split_for_cores_and_a_forced_factor_of_one_applies_under_a_freez
 
 async fn split_up_to_the_limit() {
     let mut cluster = Cluster::unstarted("placement-limit", 1);
-    cluster.node(1).flags.push("--shards=255".into());
+    cluster.node(1).flags.push("--test-shards=255".into());
     cluster.start_all();
     cluster.wait_healthy().await;
     cluster.split(2).await;

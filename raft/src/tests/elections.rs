@@ -193,9 +193,10 @@ async fn election_timers_stop_while_heartbeats_arrive() {
         sleep(Duration::from_millis(100)).await;
         assert!(timers_stopped(&cluster));
     }
-    // Expect five heartbeats per second to each of two followers, for 30 seconds.
+    // Expect five heartbeats per second to each of two followers, for 30 seconds. Each follower also measures its
+    // round trip every five seconds.
     let heartbeats = cluster.network.calls(crate::Lane::Control) - heartbeats;
-    assert!((296..=304).contains(&heartbeats), "{heartbeats}");
+    assert!((308..=316).contains(&heartbeats), "{heartbeats}");
     let leader = shard.group.status().leader;
     cluster.crash(leader);
     cluster

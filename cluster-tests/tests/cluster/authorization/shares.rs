@@ -1,7 +1,7 @@
 //! One tenant cannot use up what all share.
 
-use bristlecone_api::frontend::rpcs::{self, Rpc};
 use bristlecone_cluster_tests::api::{execution, payloads};
+use bristlecone_cluster_tests::calls::{Port, declared};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
 use bristlecone_proto::admin::WhoAmIRequest;
@@ -134,13 +134,16 @@ async fn every_rpc_of_a_tenant_counts_against_its_rate_limit_and_none_of_an_oper
 
     // The first field of each of these requests is the namespace.
     let request = Bytes::from(describe(SHOP).encode_to_vec());
-    let reads_or_is_ours = |rpc: &&Rpc| rpc.is_admin() || (rpc.requirement.is_read() && !rpc.may_wait());
-    for rpc in rpcs::all().filter(|rpc| rpc.requirement.needs_namespace()).filter(reads_or_is_ours) {
-        let (path, began) = (rpc.method().path(), std::time::Instant::now());
-        let outcomes = join_all((0..CALLS).map(|_| tenant.send_once(&path, request.clone()))).await;
+    for rpc in declared().filter(|rpc| rpc.port == Port::Grpc && rpc.requirement.starts_with("Namespace")) {
+        let (is_admin, began) = (rpc.path.starts_with("/bristlecone."), std::time::Instant::now());
+        // Other RPCs could delete the namespace, or wait.
+        if !is_admin && (rpc.requirement != "NamespaceRead" || rpc.may_wait) {
+            continue;
+        }
+        let outcomes = join_all((0..CALLS).map(|_| tenant.send_once(rpc.path, request.clone()))).await;
         // A handler of Temporal's API may reject an incomplete request before it admits the call.
         let is_admitted = |outcome: &&Result<Bytes, Status>| {
-            outcome.as_ref().err().is_none_or(|status| rpc.is_admin() && status.code() != Code::ResourceExhausted)
+            outcome.as_ref().err().is_none_or(|status| is_admin && status.code() != Code::ResourceExhausted)
         };
         let (admitted, allowed) = (outcomes.iter().filter(is_admitted).count(), 3 + began.elapsed().as_secs());
         assert!(admitted as u64 <= allowed, "{} admitted {admitted} of {CALLS} calls", rpc.name);

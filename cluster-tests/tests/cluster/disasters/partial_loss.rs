@@ -20,7 +20,7 @@ async fn surviving_shards_keep_the_writes_that_no_backup_has() {
     let backups = Backups::in_store(&store).encrypted(scratch(&mut cluster, "key"));
     backups.prepare(&mut cluster);
     for number in cluster.numbers() {
-        cluster.node(number).flags.push("--shards=5".into());
+        cluster.node(number).flags.push("--test-shards=5".into());
     }
     cluster.start_all();
     cluster.wait_healthy().await;

@@ -48,7 +48,7 @@ async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
 #[tier(ci)]
 async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
     let mut source = Cluster::unstarted("restore-interrupted", 1);
-    source.node(1).flags.push("--shards=1".into());
+    source.node(1).flags.push("--test-shards=1".into());
     source.start_all();
     source.wait_healthy().await;
     let (uri, api) = (backup_uri(&mut source), Api::new(&source.addresses()));

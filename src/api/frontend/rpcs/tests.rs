@@ -92,11 +92,38 @@ fn requests_have_the_fields_that_authorization_reads() {
 fn documented_rpc_table_is_current() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/rpcs.md");
     let page = std::fs::read_to_string(path).expect("it is in the repository");
-    let expected = with_table(&page);
-    if std::env::var_os("BRISTLECONE_REWRITE").is_some() {
-        std::fs::write(path, expected).expect("the page is writable");
-    } else {
-        assert!(page == expected, "the RPC table in {path} is out of date; set BRISTLECONE_REWRITE=1");
+    assert_generated(path, &page, &with_table(&page));
+}
+
+/// The tests against real processes, such as the hostile fuzzer, take their calls from this file.
+#[test]
+fn calls_of_the_harness_are_current() {
+    let line = |method: Method, waits: bool, (port, verb): (&str, &str), path: &str| {
+        let wait = if waits { "waits" } else { "-" };
+        format!("{} {:?} {wait} {port} {verb} {path}\n", method.name, method.requirement)
+    };
+    let rpcs = all().map(|rpc| line(rpc.method(), rpc.may_wait(), ("Grpc", "POST"), &rpc.method().path()));
+    let mut expected: String = rpcs.collect();
+    for route in routes::all() {
+        let port = match route.entrance {
+            Entrance::Grpc | Entrance::GrpcStream => ("Grpc", "POST"),
+            Entrance::Http(verb, _) => ("Http", verb),
+            Entrance::Console(verb, _) => ("Console", verb),
+            Entrance::Metrics(_) => ("Metrics", "GET"),
+            Entrance::Peer => continue,
+        };
+        let waits = route.entrance == Entrance::GrpcStream;
+        expected.extend(route.paths().iter().map(|path| line(route.method, waits, port, path)));
+    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../cluster-tests/src/calls.txt");
+    assert_generated(path, &std::fs::read_to_string(path).expect("it is in the repository"), &expected);
+}
+
+fn assert_generated(path: &str, text: &str, expected: &str) {
+    if std::env::var_os("BRISTLECONE_REWRITE").is_none() {
+        assert!(text == expected, "{path} is out of date; set BRISTLECONE_REWRITE=1");
+    } else if text != expected {
+        std::fs::write(path, expected).expect("the file is writable");
     }
 }
 

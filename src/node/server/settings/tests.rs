@@ -80,7 +80,7 @@ fn flags_determine_the_role() {
     assert_eq!(role("--bootstrap-expect 5 --join a:1"), together(5, 5));
     assert_eq!(role("--bootstrap --join a:1"), together(1, 3));
     assert_eq!(
-        role("--bootstrap --shards 1 --replication-factor 1"),
+        role("--bootstrap --test-shards 1 --replication-factor 1"),
         Role::Bootstrap { shards: 1, replication_factor: 1 }
     );
     assert_eq!(role("--join a:1,b:2 --join c:3"), Role::Join { seeds: vec!["a:1".into(), "b:2".into(), "c:3".into()] });
@@ -104,8 +104,8 @@ fn rejects_invalid_settings_with_a_hint() {
         (&format!("--data-dir /d --namespaces a:{}=Int", "n".repeat(1001)), "name of 1001 bytes"),
         ("--data-dir /d --namespaces a:WorkflowId=Keyword", "is reserved"),
         ("--data-dir /d --namespaces a:A=Int:B=Int:C=Int:D=Int", "only 3 search attributes"),
-        ("--data-dir /d --join a:1 --shards 3", "add --bootstrap"),
-        ("--data-dir /d --bootstrap --shards 0", "1 to 1024 shards"),
+        ("--data-dir /d --join a:1 --test-shards 3", "add --bootstrap"),
+        ("--data-dir /d --bootstrap --test-shards 0", "1 to 1024 shards"),
         ("--data-dir /d --listen 127.0.0.1:65535", "set --internal-listen"),
         ("--data-dir /d --listen 127.0.0.1:1 --internal-listen 127.0.0.1:1", "the same address"),
         ("--data-dir /d --listen nonsense", "is not HOST:PORT"),
