@@ -15,7 +15,7 @@ from visitor import SCRIPT_HEADERS, Visitor, settled
 @pytest.fixture(scope="module")
 def certs(tmp_path_factory):
     directory = tmp_path_factory.mktemp("certs")
-    for arguments in (["init"], ["client", "alice"]):
+    for arguments in (["init"], ["issue-client", "alice"]):
         subprocess.run([PROGRAM, "cert", *arguments, "--dir", directory], check=True, capture_output=True)
     return directory
 

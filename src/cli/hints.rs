@@ -38,6 +38,8 @@ pub(super) const SYNONYMS: &[(&str, &str)] = &[
 
 /// Likely guesses that a search for their last word would not resolve, each with our command.
 const GUESSES: &[(&str, &str)] = &[
+    ("auth key delete", "auth key revoke"),
+    ("backup create", "backup run"),
     ("cluster describe", "cluster status"),
     ("cluster list", "cluster members"),
     ("node", "cluster members"),
@@ -159,6 +161,8 @@ mod tests {
             ("cluster check", &["cluster verify"]),
             ("cluster undelete shop", &["namespace undelete"]),
             ("cert server", &["cert issue-server"]),
+            ("backup create", &["backup run"]),
+            ("auth key delete k", &["auth key revoke"]),
         ] {
             let commands: Vec<String> = expected.iter().map(|path| format!("`bristlecone {path}`")).collect();
             let hint = hint(line).expect(line);

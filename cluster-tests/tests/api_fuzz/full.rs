@@ -1,11 +1,14 @@
-//! Fills a namespace with task queues, limits and schedules, so that its lists are as large as they can be.
+//! Fills a namespace with data, task queues, limits and schedules, so that its reads are as large as they can be.
 
 use bristlecone_proto::admin::SetConcurrencyLimitRequest;
-use bristlecone_proto::temporal::api::common::v1::WorkflowType;
+use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowType};
+use bristlecone_proto::temporal::api::namespace::v1::UpdateNamespaceInfo;
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleAction, ScheduleState, schedule_action};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
-use bristlecone_proto::temporal::api::workflowservice::v1::{CreateScheduleRequest, StartWorkflowExecutionRequest};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    CreateScheduleRequest, StartWorkflowExecutionRequest, UpdateNamespaceRequest,
+};
 use futures::{StreamExt, stream};
 use prost_reflect::{DynamicMessage, MessageDescriptor, Value};
 
@@ -15,6 +18,8 @@ pub const QUEUES: usize = 1_000;
 pub const LIMITS: usize = 100;
 const KEYS: usize = 1_000;
 const SCHEDULES: usize = 200;
+/// The entries of the namespace's data, which take about 1 MB in memory.
+const DATA_ENTRIES: usize = 9_000;
 const CONCURRENCY: usize = 16;
 
 /// Fills the namespace. The client needs its admin role.
@@ -42,8 +47,15 @@ pub async fn fill(client: &Client, namespace: &str) {
             client.call::<_, ()>(node, &limit).await.expect("the limit is set");
         }
         if number < SCHEDULES {
-            let workflow =
-                NewWorkflowExecutionInfo { workflow_id: "w".into(), workflow_type, task_queue, ..Default::default() };
+            let payload = Payload { data: vec![0; 20_000].into(), ..Default::default() };
+            let input = (number == 0).then(|| Payloads { payloads: vec![payload] });
+            let workflow = NewWorkflowExecutionInfo {
+                workflow_id: "w".into(),
+                workflow_type,
+                task_queue,
+                input,
+                ..Default::default()
+            };
             let schedule = Schedule {
                 action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
                 state: Some(ScheduleState { notes: id.clone(), paused: true, ..Default::default() }),
@@ -51,7 +63,7 @@ pub async fn fill(client: &Client, namespace: &str) {
             };
             let create = CreateScheduleRequest {
                 namespace: namespace.into(),
-                schedule_id: id[id.len() - 900..].into(),
+                schedule_id: schedule_id(number),
                 request_id: number.to_string(),
                 schedule: Some(schedule),
                 ..Default::default()
@@ -60,6 +72,10 @@ pub async fn fill(client: &Client, namespace: &str) {
         }
     };
     stream::iter(0..QUEUES).for_each_concurrent(CONCURRENCY, create).await;
+    let data = (0..DATA_ENTRIES).map(|key| (format!("{key:x}"), String::new())).collect();
+    let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
+    let update = UpdateNamespaceRequest { namespace: namespace.into(), update_info, ..Default::default() };
+    client.call::<_, ()>(0, &update).await.expect("the data is set");
 }
 
 /// Returns the request that asks for as much of a full namespace as it can.
@@ -68,6 +84,7 @@ pub fn largest_read(input: &MessageDescriptor, namespace: &str) -> DynamicMessag
     let values = [
         ("namespace", Value::String(namespace.into())),
         ("task_queue", Value::String(name(0))),
+        ("schedule_id", Value::String(schedule_id(0))),
         ("page_size", Value::I32(1_000)),
         ("page_size", Value::U32(1_000)),
         ("maximum_page_size", Value::I32(1_000)),
@@ -77,6 +94,10 @@ pub fn largest_read(input: &MessageDescriptor, namespace: &str) -> DynamicMessag
         drop(request.try_set_field_by_name(field, value));
     }
     request
+}
+
+fn schedule_id(number: usize) -> String {
+    format!("{number:0900}")
 }
 
 /// Returns a name of almost the greatest length.

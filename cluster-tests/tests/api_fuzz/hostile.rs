@@ -196,7 +196,8 @@ async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client
             rounds += connections;
         }
     }
-    let expected = ["ListConcurrencyLimits", "ListSchedules", "ListTaskQueues", "ListWorkflowExecutions"];
+    let expected =
+        ["DescribeSchedule", "ListConcurrencyLimits", "ListSchedules", "ListTaskQueues", "ListWorkflowExecutions"];
     assert!(flooded.is_superset(&expected.into()), "only {flooded:?} have large responses");
     rounds
 }

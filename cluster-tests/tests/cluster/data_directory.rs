@@ -185,6 +185,23 @@ async fn reports_missing_permission() {
 }
 
 #[tier(ci, idle, needs(root))]
+async fn a_store_that_only_a_capability_reaches_is_left_intact() {
+    let capability = "+dac_override";
+    let wrapper = ["setpriv", "--reuid", "1234", "--inh-caps", capability, "--ambient-caps", capability];
+    assert_wrapper_works("root", &wrapper);
+    let mut cluster = Cluster::unstarted("capability", 1);
+    let node = cluster.node(1);
+    start_dev(node).await;
+    assert!(node.stop().await.success());
+    let (data, current) = (node.data_dir(), node.data_dir().join("state/CURRENT"));
+    fs::set_permissions(&data, Permissions::from_mode(0o700)).expect("the mode is set");
+    let before = fs::read(&current).expect("the store exists");
+    assert_fails(node, wrapped(&wrapper, &node.command()), &current, "Permission denied").await;
+    assert_eq!(fs::read(&current).expect("the store exists"), before);
+    start_dev(node).await;
+}
+
+#[tier(ci, idle, needs(root))]
 async fn reports_read_only_file_system() {
     let mut cluster = Cluster::unstarted("read-only", 1);
     let node = cluster.node(1);

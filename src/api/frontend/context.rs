@@ -123,22 +123,23 @@ impl Frontend {
     /// Admits a client's call that belongs to no namespace.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED` if the caller's memory share or the node's rate limit is reached.
+    /// `RESOURCE_EXHAUSTED` if the caller's memory share, its rate limit or the node's rate limit is reached.
     pub(super) fn admit_to_node(&self, caller: Option<&Caller>) -> Result<()> {
         let Some(call) = &self.call else { return Ok(()) };
         // Anonymous callers must not use up the node's rate limit or its memory.
         if caller.is_some_and(Caller::is_guest) {
             return Ok(memory::assign(GUESTS, Some(Priority::Waiter))?);
         }
-        let tenant = caller.and_then(Caller::tenant);
+        let tenant = caller.and_then(Caller::tenant).map(|tenant| tenant.to_string());
         let is_operator = tenant.is_none() && call.quota == Quota::Operator;
-        if let Some(tenant) = tenant {
-            memory::assign(&tenant.to_string(), Some(Priority::Waiter))?;
+        if let Some(tenant) = &tenant {
+            memory::assign(tenant, Some(Priority::Waiter))?;
         } else if is_operator {
             memory::assign(OPERATORS, None)?;
         }
         call.reserve_response()?;
-        if is_operator { Ok(()) } else { self.take_tokens(None) }
+        // A tenant is limited like a namespace of its own, so that it cannot use up the node's limit.
+        if is_operator { Ok(()) } else { self.take_tokens(tenant.as_deref()) }
     }
 
     /// Admits a client's call to its namespace and to the node. Does nothing if the call is already admitted.

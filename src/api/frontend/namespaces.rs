@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bristlecone_base::config::Settings;
+use bristlecone_base::memory;
 use bristlecone_engine::metadata::{NamespaceEntry, SYSTEM_NAMESPACE};
 use bristlecone_machine::time::{duration, duration_nanos};
 use bristlecone_machine::{Limits, reply, retention, validate};
@@ -26,6 +27,16 @@ pub const CLUSTER_NAME: &str = "active";
 const OPEN: [NamespaceState; 1] = [NamespaceState::Registered];
 /// States in which all other operations are allowed.
 const USABLE: [NamespaceState; 2] = [NamespaceState::Registered, NamespaceState::Deprecated];
+
+/// Copies a namespace's record in order to change it. The call is charged for the copy, which waits for its turn in the
+/// metadata group.
+///
+/// # Errors
+/// `RESOURCE_EXHAUSTED` if the caller's memory share is used up.
+pub(super) fn copy(record: &record::Namespace) -> Result<record::Namespace> {
+    memory::hold(memory::weigh(record))?;
+    Ok(record.clone())
+}
 
 impl Frontend {
     /// Resolves a registered or deprecated namespace and admits the call to it.

@@ -51,8 +51,8 @@ pub(super) enum Quota {
     Metadata,
     /// The additional limit on describing deployments.
     DeploymentRead,
-    /// The node's limit, at the most urgent level. It does not apply to the cluster's admin, nor while authorization
-    /// is off, so that an operator can act on an overloaded node.
+    /// The tenant's and the node's limits, at the most urgent level. They do not apply to the cluster's admin, nor
+    /// while authorization is off, so that an operator can act on an overloaded node.
     Operator,
     /// No limit. The call is cheap, or has a limit of its own.
     Exempt,

@@ -1,6 +1,9 @@
 //! Shared code for the schedule RPCs.
 
+use std::sync::Arc;
+
 use bristlecone_base::memory;
+use bristlecone_engine::metadata::NamespaceEntry;
 use bristlecone_machine::schedule::{LIST_INFO, NAMESPACE_DIVISION, WORKFLOW_TYPE, complete_ranges};
 use bristlecone_machine::{reply, validate};
 use bristlecone_proto::entity::{EntityId, Rejection};
@@ -23,7 +26,7 @@ pub(super) fn empty_id() -> Rejection {
 
 impl Frontend {
     /// Validates a schedule id and returns the schedule's namespace and entity id.
-    pub(super) fn schedule(&self, namespace: &str, schedule_id: &str) -> Result<(record::Namespace, EntityId)> {
+    pub(super) fn schedule(&self, namespace: &str, schedule_id: &str) -> Result<(Arc<NamespaceEntry>, EntityId)> {
         let found = self.schedule_of_any_id(namespace, schedule_id)?;
         if schedule_id.is_empty() { Err(empty_id()) } else { Ok(found) }
     }
@@ -34,12 +37,12 @@ impl Frontend {
         &self,
         namespace: &str,
         schedule_id: &str,
-    ) -> Result<(record::Namespace, EntityId)> {
+    ) -> Result<(Arc<NamespaceEntry>, EntityId)> {
         self.check_schedules(namespace)?;
         let namespace = self.namespace(namespace)?;
         let entity = EntityId::new(&namespace.record.id, &namespace.record.name, EntityKind::Schedule, schedule_id);
         check::workflow_id(&entity.encoded_id, &self.settings().core)?;
-        Ok((namespace.record.clone(), entity))
+        Ok((namespace, entity))
     }
 
     /// Checks the length of a request id.

@@ -27,7 +27,7 @@ pub(super) fn print_limit(output: Output, queue: &LimitedQueue) {
     match (output, queue.limit.as_ref()) {
         (Output::Json, limit) => print_json(&json!({ field: name, "limit": limit.map(limit_json) })),
         (Output::Table, None) => {
-            print_line(format_args!("{} {} has no concurrency limit", label.to_lowercase(), name_text(name)));
+            print_line(format_args!("{} {} has no limit", label.to_lowercase(), name_text(name)));
         }
         (Output::Table, Some(limit)) => {
             print_fields(limit_fields(queue, limit));

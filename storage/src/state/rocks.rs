@@ -85,7 +85,7 @@ pub struct RocksStore {
 }
 
 enum Mode {
-    ReadWrite,
+    ReadWrite { is_new: bool },
     ReadOnly,
     InMemory(Env),
 }
@@ -101,8 +101,8 @@ impl RocksStore {
         // RocksDB syncs its own directory but not the parent, so create the directory durably here.
         RealVfs.create_dir_all(directory).map_err(|error| io_error(directory, &error))?;
         integrity::check_foreign_files(directory)?;
-        integrity::check(directory)?;
-        let store = Self::open_in(directory, Mode::ReadWrite, options)
+        let is_new = !integrity::check(directory)?;
+        let store = Self::open_in(directory, Mode::ReadWrite { is_new }, options)
             .map_err(|error| integrity::attribute_error(directory, error))?;
         store.manifest_watermark.advance(directory);
         Ok(store)
@@ -129,25 +129,24 @@ impl RocksStore {
 
     fn open_in(directory: &Path, mode: Mode, options: RocksOptions) -> Result<Self> {
         let cache = tuning::cache(options.cache_bytes);
-        let is_on_disk = matches!(mode, Mode::ReadWrite);
+        let is_on_disk = matches!(mode, Mode::ReadWrite { .. });
         let flushes = !is_on_disk || reclaim::free_bytes(directory) > options.memtable_bytes as u64;
         let mut tuned = tuning::tuned(&options, &cache, flushes).map_err(classify)?;
         match &mode {
             Mode::InMemory(env) => tuned.set_env(env),
             // The reclaimer enables them if the disk has the space.
-            Mode::ReadWrite | Mode::ReadOnly => tuned.set_disable_auto_compactions(true),
+            Mode::ReadWrite { .. } | Mode::ReadOnly => tuned.set_disable_auto_compactions(true),
         }
         if let Ok(space) = RealVfs.space(directory) {
             // Freeing a part of a blob file takes room for a copy of the rest.
             tuned.set_blob_file_size((space.total / 100).clamp(1 << 20, 256 << 20));
         }
+        // RocksDB would write a new store over one whose `CURRENT` it fails to see.
+        tuned.create_if_missing(matches!(mode, Mode::ReadWrite { is_new: true } | Mode::InMemory(_)));
         let families = [(FAMILY, tuned.clone())];
         let db = match mode {
-            Mode::ReadWrite | Mode::InMemory(_) => DB::open_cf_with_opts(&tuned, directory, families),
-            Mode::ReadOnly => {
-                tuned.create_if_missing(false);
-                DB::open_cf_with_opts_for_read_only(&tuned, directory, families, false)
-            }
+            Mode::ReadWrite { .. } | Mode::InMemory(_) => DB::open_cf_with_opts(&tuned, directory, families),
+            Mode::ReadOnly => DB::open_cf_with_opts_for_read_only(&tuned, directory, families, false),
         };
         let db = db.map_err(classify)?;
         let mut persisted_reads = ReadOptions::default();

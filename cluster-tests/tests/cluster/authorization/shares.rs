@@ -152,8 +152,24 @@ async fn every_rpc_of_a_tenant_counts_against_its_rate_limit_and_none_of_an_oper
     let admitted = async |client: &Client| {
         join_all((0..CALLS).map(|_| client.send_once(&who_am_i, Bytes::new()))).await.iter().flatten().count()
     };
-    assert!(admitted(&tenant).await < CALLS, "a tenant's cluster-wide calls count against the node's limit");
+    assert!(admitted(&tenant).await < CALLS, "a tenant's cluster-wide calls are limited");
     assert_eq!(admitted(&root).await, CALLS);
+}
+
+#[tier(ci)]
+async fn cluster_wide_calls_of_a_tenant_leave_the_node_limit_to_others() {
+    let mut secured = Secured::unstarted("node-limit", 1, &[]);
+    secured.start().await;
+    secured.cluster.kill_all();
+    secured.cluster.node(1).flags.extend(["namespaceRPS=1", "rps=20"].map(|key| format!("--set=frontend.{key}")));
+    secured.cluster.start_all();
+    let (tenant, other) = (secured.client(1, "tenant", &["shop:read"]), secured.client(1, "other", &["bank:read"]));
+    tenant.send(&describe(SHOP)).await.expect("the node is ready");
+    let who_am_i = path::<WhoAmIRequest>();
+    let began = std::time::Instant::now();
+    let admitted = join_all((0..200).map(|_| tenant.send_once(&who_am_i, Bytes::new()))).await.iter().flatten().count();
+    assert!(admitted as u64 <= 3 + began.elapsed().as_secs(), "{admitted} calls were admitted");
+    other.send_once(&who_am_i, Bytes::new()).await.expect("another tenant is admitted");
 }
 
 /// Asserts that the first final response to a request is the rejection for this quota.

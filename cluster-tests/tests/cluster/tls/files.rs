@@ -121,7 +121,7 @@ fn cert_commands_write_private_files_that_strict_verifiers_accept() {
 
     let before = certs.read("new/server.crt");
     assert_error(&run(certs, "cert init --dir new"), "use `cert issue-server`");
-    for again in ["init", "server", "client admin"] {
+    for again in ["init", "issue-server", "issue-client admin"] {
         assert_error(&run(certs, &format!("cert {again} --dir new")), "pass --force");
     }
     assert_error(&run(certs, "cert issue-server --dir new --force --host db:7233"), "leave out any scheme or port");

@@ -157,7 +157,8 @@ pub(crate) async fn enforce_concurrency_limits(
 
 /// Describes those of the requested queues that have a limit.
 async fn describe(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueue> {
-    let limits = admin.meta.view().concurrency_limits().clone();
+    let view = admin.meta.view();
+    let limits = view.concurrency_limits();
     request.queues.retain(|queue| limits.of_queue(queue).is_some());
     let queues = request.queues.clone();
     let mut statuses = admin.dispatcher.describe_limits(request, Instant::now() + 2 * STATUS_TIMEOUT).await;

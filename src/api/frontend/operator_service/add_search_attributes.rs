@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesR
 use bristlecone_query as query;
 
 use crate::frontend::search_attributes::{check_name, max_of_type};
-use crate::frontend::{Call, Frontend, Result, errors};
+use crate::frontend::{Call, Frontend, Result, errors, namespaces};
 
 pub async fn handle(
     frontend: Frontend,
@@ -19,7 +19,7 @@ pub async fn handle(
 ) -> Result<AddSearchAttributesResponse> {
     let namespace = frontend.optional_namespace(&request.namespace)?;
     check(&request.search_attributes)?;
-    let mut namespace = namespace.ok_or_else(errors::namespace_missing)?.record.clone();
+    let mut namespace = namespaces::copy(&namespace.ok_or_else(errors::namespace_missing)?.record)?;
     if add(&mut namespace.search_attributes, request.search_attributes)? {
         frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
     }

@@ -17,7 +17,8 @@ pub async fn handle(
     call: Call,
     request: DeleteNamespaceRequest,
 ) -> Result<DeleteNamespaceResponse> {
-    let mut namespace = frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?.record.clone();
+    let mut namespace =
+        namespaces::copy(&frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?.record)?;
     let settings = frontend.settings();
     namespaces::check_deletable(&namespace.name, &settings)?;
     if namespace.deleted.is_none() || (namespace.former.is_some() && request.namespace_delete_delay.is_some()) {

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{
 };
 use bristlecone_query as query;
 
-use crate::frontend::{Call, Frontend, Result, errors};
+use crate::frontend::{Call, Frontend, Result, errors, namespaces};
 
 pub async fn handle(
     frontend: Frontend,
@@ -19,7 +19,7 @@ pub async fn handle(
     if request.search_attributes.is_empty() {
         return Err(reply::invalid_argument("SearchAttributes are not set on request."));
     }
-    let mut namespace = namespace.ok_or_else(errors::namespace_missing)?.record.clone();
+    let mut namespace = namespaces::copy(&namespace.ok_or_else(errors::namespace_missing)?.record)?;
     let before = namespace.search_attributes.len();
     for name in &request.search_attributes {
         if namespace.search_attributes.remove(name).is_none() && query::type_of(name).is_some() {

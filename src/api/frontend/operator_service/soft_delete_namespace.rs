@@ -15,7 +15,7 @@ pub async fn handle(
     let namespace = namespaces::in_state(namespace, &[NamespaceState::Registered, NamespaceState::SoftDeleted])?;
     if !namespace.is_soft_deleted() {
         namespaces::check_deletable(&namespace.record.name, &frontend.settings())?;
-        let mut record = namespace.record.clone();
+        let mut record = namespaces::copy(&namespace.record)?;
         record.set_state(NamespaceState::SoftDeleted);
         // Callers of an endpoint that targets the namespace keep retrying, as they do while it has no worker.
         let delete = DeleteNamespace { namespace: Some(record), allow_targets: true };

@@ -187,7 +187,7 @@ fn other_row(name: &str, method: Method, quota: Quota) -> String {
     let limit = match quota {
         Quota::Exempt => "none",
         Quota::Operator if method.requirement == Requirement::ClusterAdmin => "none",
-        Quota::Operator => "the node's, except for cluster admins",
+        Quota::Operator => "the caller's, except for cluster admins",
         Quota::Execution(_) | Quota::Visibility | Quota::Metadata | Quota::DeploymentRead => "the namespace's",
     };
     let audited = if method.audit == Audit::Never { "no" } else { "yes" };

@@ -15,7 +15,7 @@ pub async fn handle(
         return Err(rejections::invalid_argument("RequestId is not set on request."));
     }
     frontend.check_request_id(&request.request_id)?;
-    check::annotate_types(request.search_attributes.as_mut(), &namespace);
-    schedules::annotate_types(request.schedule.as_mut(), &namespace);
+    check::annotate_types(request.search_attributes.as_mut(), &namespace.record);
+    schedules::annotate_types(request.schedule.as_mut(), &namespace.record);
     frontend.router().call(&entity, request, call.work_deadline()).await
 }

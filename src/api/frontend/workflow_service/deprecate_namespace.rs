@@ -4,14 +4,14 @@ use bristlecone_proto::node::meta_call;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DeprecateNamespaceRequest, DeprecateNamespaceResponse};
 
-use crate::frontend::{Call, Frontend, Result};
+use crate::frontend::{Call, Frontend, Result, namespaces};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: DeprecateNamespaceRequest,
 ) -> Result<DeprecateNamespaceResponse> {
-    let mut namespace = frontend.namespace(&request.namespace)?.record.clone();
+    let mut namespace = namespaces::copy(&frontend.namespace(&request.namespace)?.record)?;
     if namespace.state() != NamespaceState::Deprecated {
         namespace.set_state(NamespaceState::Deprecated);
         frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;

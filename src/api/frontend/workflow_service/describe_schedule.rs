@@ -32,7 +32,7 @@ pub async fn handle(
         }
         tokio::time::sleep(PAUSE).await;
     };
-    schedules::annotate_types(response.schedule.as_mut(), &namespace);
+    schedules::annotate_types(response.schedule.as_mut(), &namespace.record);
     if let Some(info) = &mut response.info {
         let mut open = Vec::with_capacity(info.running_workflows.len());
         for execution in std::mem::take(&mut info.running_workflows) {

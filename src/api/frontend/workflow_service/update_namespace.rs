@@ -17,7 +17,7 @@ pub async fn handle(
     request: UpdateNamespaceRequest,
 ) -> Result<UpdateNamespaceResponse> {
     let before = &frontend.namespace(&request.namespace)?.record;
-    let mut namespace = before.clone();
+    let mut namespace = namespaces::copy(before)?;
     if let Some(info) = request.update_info.clone() {
         if info.state() == State::Deleted {
             namespaces::check_deletable(&namespace.name, &frontend.settings())?;

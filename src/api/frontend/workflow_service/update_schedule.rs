@@ -12,8 +12,8 @@ pub async fn handle(
 ) -> Result<UpdateScheduleResponse> {
     let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
     frontend.check_request_id(&request.request_id)?;
-    check::annotate_types(request.search_attributes.as_mut(), &namespace);
-    schedules::annotate_types(request.schedule.as_mut(), &namespace);
+    check::annotate_types(request.search_attributes.as_mut(), &namespace.record);
+    schedules::annotate_types(request.schedule.as_mut(), &namespace.record);
     // A client sends back the state that it has read, which may have been in Temporal during a cutover.
     if let Some(state) = request.schedule.as_mut().and_then(|schedule| schedule.state.as_mut()) {
         undo_cutover_pause(state);

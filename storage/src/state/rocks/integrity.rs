@@ -13,7 +13,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Access, Mode, OFlags};
 
 use super::io_error;
 use crate::state::error::{Error, Result};
@@ -115,8 +115,9 @@ impl ManifestWatermark {
     }
 }
 
-/// Checks that neither `CURRENT` nor the `MANIFEST` has lost data. Does not modify any file.
-pub(super) fn check(directory: &Path) -> Result<()> {
+/// Checks that neither `CURRENT` nor the `MANIFEST` has lost data, and returns whether a store exists. Does not modify
+/// any file.
+pub(super) fn check(directory: &Path) -> Result<bool> {
     let current = directory.join(CURRENT);
     let watermark = match fs::read_to_string(directory.join(WATERMARK)) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -129,10 +130,12 @@ pub(super) fn check(directory: &Path) -> Result<()> {
         Ok(None) => return Err(corrupt(&current, "it does not name a MANIFEST")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let is_new = watermark.is_none() && files(directory, "sst").is_empty();
-            return if is_new { Ok(()) } else { Err(corrupt(&current, "the file is missing")) };
+            return if is_new { Ok(false) } else { Err(corrupt(&current, "the file is missing")) };
         }
         Err(error) => return Err(io_error(&current, &error)),
     };
+    // RocksDB looks for files with `access`, which ignores capabilities, and reports a denied file as missing.
+    rustix::fs::access(&current, Access::EXISTS).map_err(|error| io_error(&current, &error.into()))?;
     if watermark.is_some_and(|watermark| manifest < watermark.manifest) {
         return Err(corrupt(&current, "it names an earlier MANIFEST: it was replaced by an older copy"));
     }
@@ -141,10 +144,10 @@ pub(super) fn check(directory: &Path) -> Result<()> {
         io::ErrorKind::NotFound => corrupt(&path, "CURRENT refers to this file, but it is missing"),
         _ => io_error(&path, &error),
     })?;
-    let Some(watermark) = watermark.filter(|watermark| watermark.manifest == manifest) else { return Ok(()) };
+    let Some(watermark) = watermark.filter(|watermark| watermark.manifest == manifest) else { return Ok(true) };
     let found = checksum(file.take(watermark.bytes), 0).map_err(|error| io_error(&path, &error))?;
     if found == (watermark.bytes, watermark.crc) {
-        return Ok(());
+        return Ok(true);
     }
     Err(corrupt(&path, &format!("its first {} bytes differ from what was synced", watermark.bytes)))
 }

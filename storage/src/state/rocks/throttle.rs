@@ -129,7 +129,8 @@ mod tests {
     #[test]
     fn level_0_grows_to_a_bound_under_load_and_is_compacted_afterwards() {
         let directory = tempfile::tempdir().unwrap();
-        let options = tuning::tuned(&RocksOptions::small(), &tuning::cache(1 << 20), true).unwrap();
+        let mut options = tuning::tuned(&RocksOptions::small(), &tuning::cache(1 << 20), true).unwrap();
+        options.create_if_missing(true);
         let db = DB::open(&options, directory.path()).unwrap();
         let files = || {
             db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();

@@ -114,7 +114,6 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Res
         "avoid_flush_during_shutdown=true;max_bgerror_resume_count=0;enforce_single_del_contracts=false;\
          bottommost_file_compaction_delay=600;{triggers}",
     ))?;
-    tuned.create_if_missing(true);
     set_merges(&mut tuned);
     tuned.set_paranoid_checks(true);
     // Build bloom filters on owner prefixes, because most files contain no rows of a given entity.
