@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! At most one round is in flight. It runs in one of the waiting calls, and if that call is canceled, the next one
-//! begins a new round.
+//! begins a new round. Only that call creates the round's future, so the others hold no memory for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,18 +48,22 @@ impl<T> SingleFlight<T> {
     }
 
     /// Returns the result of a round that begins after this call. Runs `round` unless another call has run one.
-    pub async fn next(&self, round: impl Future<Output = T>) -> Arc<T> {
+    pub async fn next<F: Future<Output = T>>(&self, round: impl FnOnce() -> F) -> Arc<T> {
         let too_old = self.begun.load(Ordering::SeqCst);
         self.reuse_or_run(|latest| latest.number > too_old, round).await
     }
 
     /// Returns the result of a round that ended less than `age_max` before this call, or runs `round`.
-    pub async fn recent(&self, age_max: Duration, round: impl Future<Output = T>) -> Arc<T> {
+    pub async fn recent<F: Future<Output = T>>(&self, age_max: Duration, round: impl FnOnce() -> F) -> Arc<T> {
         let arrived = Instant::now();
         self.reuse_or_run(|latest| arrived < latest.ended + age_max, round).await
     }
 
-    async fn reuse_or_run(&self, is_usable: impl Fn(&Round<T>) -> bool, round: impl Future<Output = T>) -> Arc<T> {
+    async fn reuse_or_run<F: Future<Output = T>>(
+        &self,
+        is_usable: impl Fn(&Round<T>) -> bool,
+        round: impl FnOnce() -> F,
+    ) -> Arc<T> {
         let mut state = self.state.lock().await;
         if let Some(latest) = state.latest.as_ref().filter(|latest| is_usable(latest)) {
             return Arc::clone(&latest.result);
@@ -69,7 +73,7 @@ impl<T> SingleFlight<T> {
         }
         state.began = Some(Instant::now());
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let result = Arc::new(round.await);
+        let result = Arc::new(Box::pin(round()).await);
         state.latest = Some(Round { number, ended: Instant::now(), result: Arc::clone(&result) });
         result
     }
@@ -96,7 +100,7 @@ mod tests {
         let (rounds, origin) = (SingleFlight::default(), Instant::now());
         let call = async |arrival_ms| {
             sleep(Duration::from_millis(arrival_ms)).await;
-            *rounds.next(slow_round(origin)).await
+            *rounds.next(|| slow_round(origin)).await
         };
         assert_eq!(join_all([0, 10, 500, 990, 1_500].map(call)).await, [0, 1_000, 1_000, 1_000, 2_000]);
     }
@@ -106,7 +110,7 @@ mod tests {
         let (rounds, origin) = (SingleFlight::default(), Instant::now());
         let call = async |number: u64| {
             sleep(Duration::from_millis(number * 10)).await;
-            rounds.recent(SECOND, slow_round(origin)).await
+            rounds.recent(SECOND, || slow_round(origin)).await
         };
         join_all((0..1_000).map(call)).await;
         assert_eq!(rounds.begun.load(Ordering::SeqCst), 5);
@@ -117,16 +121,23 @@ mod tests {
         let (rounds, origin) = (SingleFlight::paced(Duration::from_millis(20)), Instant::now());
         let call = async |arrival_ms| {
             sleep(Duration::from_millis(arrival_ms)).await;
-            *rounds.next(async { origin.elapsed().as_millis() }).await
+            *rounds.next(|| async { origin.elapsed().as_millis() }).await
         };
         assert_eq!(join_all([0, 1, 2, 19, 21, 30, 100].map(call)).await, [0, 20, 20, 20, 40, 40, 100]);
+    }
+
+    #[test]
+    fn a_waiting_call_holds_no_memory_for_its_round() {
+        let (rounds, round) = (SingleFlight::default(), || std::future::ready([0_u8; 10_000]));
+        assert!(size_of_val(&rounds.next(round)) < 1_000);
+        assert!(size_of_val(&rounds.recent(SECOND, round)) < 1_000);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_canceled_call_does_not_fail_the_others() {
         let (rounds, origin) = (SingleFlight::default(), Instant::now());
-        let canceled = async { timeout(SECOND / 2, rounds.next(slow_round(origin))).await.is_err() };
-        let (was_canceled, began) = join(canceled, rounds.next(slow_round(origin))).await;
+        let canceled = async { timeout(SECOND / 2, rounds.next(|| slow_round(origin))).await.is_err() };
+        let (was_canceled, began) = join(canceled, rounds.next(|| slow_round(origin))).await;
         assert_eq!((was_canceled, *began), (true, 500));
     }
 }

@@ -215,7 +215,7 @@ impl Meta {
     pub fn catch_up(&self) -> BoxFuture<'_, Result<(), Rejection>> {
         Box::pin(async move {
             let deadline = Instant::now() + BARRIER_TIMEOUT;
-            let round = async {
+            let round = || async {
                 let mut retries = RETRY.begin();
                 loop {
                     match self.call_leader(meta_call::Kind::ReadBarrier(Done {}), deadline).await {

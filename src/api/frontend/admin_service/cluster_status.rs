@@ -54,9 +54,9 @@ pub(crate) async fn cluster_status(admin: &Admin, request: ClusterStatusRequest)
     admin.await_first_metadata().await?;
     let StatusReports { ordinary, periodic, history } = &*admin.reports;
     let report: Arc<Report> = if request.overview || request.statistics_since.is_some() {
-        periodic.recent(PERIODIC_AGE_MAX, collect(admin, Some(history))).await
+        periodic.recent(PERIODIC_AGE_MAX, || collect(admin, Some(history))).await
     } else {
-        ordinary.next(collect(admin, None)).await
+        ordinary.next(|| collect(admin, None)).await
     };
     let mut status = report.status.clone();
     if let (Some(since), Some(time)) = (&request.statistics_since, &status.time) {
