@@ -28,6 +28,9 @@ pub enum Error {
     /// A temporary condition, such as another change in progress or a shutdown. Retry later.
     #[error("temporarily unavailable: {0}")]
     Busy(String),
+    /// The disk cannot take the unflushed rows. Nothing has changed, so retry once there is space.
+    #[error("temporarily unavailable: no space left to flush the state store")]
+    NoRoom,
     /// The request is not valid in the group's current state.
     #[error("rejected: {0}")]
     Rejected(String),
@@ -54,9 +57,9 @@ impl Error {
         Self::Storage(FatalError::of(&error))
     }
 
-    /// Returns whether storage failed because the disk is full.
+    /// Returns whether the cause is a full disk.
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Storage(error) if error.is_disk_full)
+        matches!(self, Self::NoRoom | Self::Storage(FatalError { is_disk_full: true, .. }))
     }
 }
 

@@ -155,7 +155,7 @@ impl Groups {
             for id in stored {
                 match self.node.open(id).await {
                     // Its parent has just replayed the split. `open_children` waits for room to flush it.
-                    Err(Error::Busy(_)) if self.node.snapshots.splits.is_unopened(id) => {}
+                    Err(Error::Busy(_) | Error::NoRoom) if self.node.snapshots.splits.is_unopened(id) => {}
                     opened => drop(opened?),
                 }
             }
@@ -175,7 +175,7 @@ impl Groups {
     /// # Errors
     /// - [`Error::Rejected`]: the membership is invalid.
     /// - [`Error::AlreadyExists`], [`Error::ExtentTaken`]: this node already has the group or some of its slots.
-    /// - [`Error::Busy`]: the disk cannot take the unflushed rows.
+    /// - [`Error::NoRoom`]: the disk cannot take the unflushed rows.
     /// - [`Error::Storage`]: storage failed.
     pub fn create(
         &self,
@@ -215,7 +215,7 @@ impl Groups {
     /// Creates an empty replica of an existing group. It is filled by a snapshot once the leader adds it as a learner.
     ///
     /// # Errors
-    /// [`Error::AlreadyExists`] if this node already has the group, [`Error::Busy`] if the disk cannot take the
+    /// [`Error::AlreadyExists`] if this node already has the group, [`Error::NoRoom`] if the disk cannot take the
     /// unflushed rows, or [`Error::Storage`] if storage failed.
     pub fn create_empty(&self, id: GroupId) -> BoxFuture<'_, Result<Group, Error>> {
         Box::pin(async move {
@@ -253,7 +253,7 @@ impl Groups {
     /// Flushes the rows of all groups. The child of a split waits for a flush, which is short if another precedes it.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the disk cannot take the rows, or [`Error::Storage`] if the flush fails.
+    /// [`Error::NoRoom`] if the disk cannot take the rows, or [`Error::Storage`] if the flush fails.
     pub async fn flush(&self) -> Result<(), Error> {
         self.node.require_room_to_flush()?;
         self.node.flush().await
@@ -264,7 +264,7 @@ impl Groups {
     /// Remove this node from the group's membership first.
     ///
     /// # Errors
-    /// [`Error::NoSuchGroup`] if the group is not open on this node, [`Error::Busy`] if the disk cannot take the
+    /// [`Error::NoSuchGroup`] if the group is not open on this node, [`Error::NoRoom`] if the disk cannot take the
     /// unflushed rows, or [`Error::Storage`] if storage failed.
     pub fn remove(&self, id: GroupId) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
@@ -303,7 +303,7 @@ impl Groups {
     /// Stops all groups and flushes their rows. The caller remains responsible for closing the log.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the disk cannot take the rows, or [`Error::Storage`] if the flush fails.
+    /// [`Error::NoRoom`] if the disk cannot take the rows, or [`Error::Storage`] if the flush fails.
     pub fn shutdown(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let _changing = self.node.changing.lock().await;
@@ -347,7 +347,7 @@ impl Node {
     /// its space already.
     pub fn require_room_to_flush(&self) -> Result<(), Error> {
         if self.env.state.usage().is_ok_and(|usage| usage.unflushed >= self.env.log.free_bytes()) {
-            return Err(Error::Busy("no space left to flush the state store".to_string()));
+            return Err(Error::NoRoom);
         }
         Ok(())
     }

@@ -108,6 +108,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         let mut vote = self.state().vote.map(decode_vote).transpose()?;
+        // A restarted leader is elected in the next term. With its term lowered here, it resumes the old one.
         if let Some(vote) = vote.as_mut().filter(|vote| planted!(TermResumed) && vote.committed) {
             vote.leader_id.term = vote.leader_id.term.saturating_sub(1);
         }

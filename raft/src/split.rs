@@ -165,8 +165,8 @@ pub(crate) async fn open_children(groups: Groups) {
             }
             // The replica was removed meanwhile.
             Err(Error::NoSuchGroup(_)) => {}
-            Err(Error::Busy(reason)) => {
-                tracing::debug!(group = child, reason, "failed to open the child of a split; will retry");
+            Err(reason @ (Error::Busy(_) | Error::NoRoom)) => {
+                tracing::debug!(group = child, %reason, "failed to open the child of a split; will retry");
                 sleep(RETRY_DELAY).await;
                 continue;
             }

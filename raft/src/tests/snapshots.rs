@@ -298,8 +298,8 @@ async fn replicas_are_created_and_removed_only_if_the_disk_can_take_a_flush() {
     let (groups, vfs) = (cluster.groups(3), &cluster.node(3).vfs);
     let space = vfs.space(Path::new("/data")).expect("a directory");
     vfs.set_capacity(space.total - space.free + 100);
-    assert!(matches!(groups.create_empty(2).await, Err(Error::Busy(_))));
-    assert!(matches!(groups.remove(1).await, Err(Error::Busy(_))));
+    assert!(matches!(groups.create_empty(2).await, Err(Error::NoRoom)));
+    assert!(matches!(groups.remove(1).await, Err(Error::NoRoom)));
     assert!(groups.group(1).is_some());
     vfs.set_capacity(space.total);
     groups.create_empty(2).await.expect("created");

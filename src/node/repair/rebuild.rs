@@ -235,6 +235,7 @@ fn retryable(result: Result<(), RaftError>) -> anyhow::Result<Result<(), String>
     match result {
         Ok(()) => Ok(Ok(())),
         Err(RaftError::Rejected(reason) | RaftError::Busy(reason)) => Ok(Err(reason)),
+        Err(error @ RaftError::NoRoom) => Ok(Err(error.to_string())),
         Err(error) => Err(error).context("the repair failed, and will begin again at the next start"),
     }
 }

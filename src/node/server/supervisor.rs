@@ -61,7 +61,7 @@ pub(super) type StopRequests = watch::Receiver<Option<&'static str>>;
 enum Life {
     Stopped,
     Restart(Restart),
-    /// A write to a full disk failed. This is the outcome if the node is not started again.
+    /// A write to a full disk failed. The supervisor restarts the node, or reports this error if a stop was requested.
     DiskFull(Error),
 }
 
@@ -208,6 +208,7 @@ mod tests {
         assert!(restarts(io::Error::from(io::ErrorKind::QuotaExceeded).into()));
         assert!(restarts(LogError::Full("".into()).into()));
         assert!(restarts(in_raft(&state::Error::Full(String::new())).into()));
+        assert!(restarts(bristlecone_raft::Error::NoRoom.into()));
         assert!(!restarts(in_raft(&state::Error::Io("/no space left/state".into())).into()));
         assert!(!restarts(anyhow::anyhow!("the seed rejected the join: its disk is full")));
     }
