@@ -143,6 +143,12 @@ impl Node {
         .await;
     }
 
+    /// Selects the version for the next start, by its highest feature level.
+    pub fn install(&mut self, level: u32) {
+        self.flags.retain(|flag| flag != "--test-feature-level");
+        self.flags.extend((level == bristlecone_proto::FEATURE_LEVEL_TEST).then(|| "--test-feature-level".to_owned()));
+    }
+
     /// Sets the start mode for the next start.
     pub fn set_start_mode(&mut self, start_mode: StartMode) {
         self.start_mode = start_mode;

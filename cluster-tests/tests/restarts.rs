@@ -9,7 +9,7 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::balancer::Balancer;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::program::Program;
-use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::{FEATURE_LEVEL_MAX as OLD, FEATURE_LEVEL_TEST as NEW};
 use bristlecone_tier::tier;
 
@@ -67,12 +67,6 @@ async fn rolling_upgrade_behind_haproxy() {
     assert_refused(&mut cluster, 3, "the joining node supports only feature level").await;
 }
 
-/// Selects the version for the node's next start, by its highest feature level.
-fn install(node: &mut Node, level: u32) {
-    node.flags.retain(|flag| flag != "--test-feature-level");
-    node.flags.extend((level == NEW).then(|| "--test-feature-level".to_owned()));
-}
-
 /// Three nodes behind HAProxy, under load.
 struct Deployment {
     cluster: Cluster,
@@ -112,7 +106,7 @@ impl Deployment {
             let status = node.stop().await;
             assert!(status.success(), "node {number} exited with {status}");
         }
-        install(node, level);
+        node.install(level);
         node.start().expect("spawn the server");
         self.balancer.wait_ready(number).await;
     }
@@ -163,7 +157,7 @@ async fn wait_finalize(cluster: &Cluster, expected: &str) {
 /// Starts a stopped node with the old version, which must exit with `message`.
 async fn assert_refused(cluster: &mut Cluster, number: usize, message: &str) {
     let node = cluster.node(number);
-    install(node, OLD);
+    node.install(OLD);
     node.start().expect("spawn the server");
     let status = node.wait_for_exit(TIMEOUT).await;
     let log = node.log();

@@ -8,7 +8,7 @@ use std::fmt;
 pub const FEATURE_LEVEL_MIN: u32 = 3;
 /// The highest feature level of this binary. A new cluster starts at this level.
 pub const FEATURE_LEVEL_MAX: u32 = 3;
-/// The level with which tests stand in for the next version. A node supports it only with `--test-feature-level`.
+/// The level with which tests simulate the next version. A node supports it only with `--test-feature-level`.
 pub const FEATURE_LEVEL_TEST: u32 = FEATURE_LEVEL_MAX + 1;
 
 const _: () =

@@ -181,7 +181,7 @@ impl Group {
         is_overdue
     }
 
-    /// Starts or stops openraft's election timer. That of a suspended replica never runs.
+    /// Starts or stops openraft's election timer. It stays off while the replica is suspended.
     pub(crate) fn set_election_timer(&self, is_needed: bool) {
         let mut enabled = self.inner.leader_contact.timer_enabled.lock();
         let enable = is_needed && !self.is_suspended();

@@ -30,7 +30,7 @@ impl Repository {
         read: impl Future<Output = T>,
         has_failed: impl FnOnce(&T) -> bool,
     ) -> Result<T, Error> {
-        // A refused backup must stay untouched. Other errors are left to `read`.
+        // Check the level first, so that no lease is written to a backup that is too old. `read` reports other errors.
         if let Ok(Err(refusal @ Error::TooOld { .. })) = timeout(CALL_TIMEOUT, self.read_point(point)).await {
             return Err(refusal);
         }

@@ -39,9 +39,12 @@ pub(super) const SYNONYMS: &[(&str, &str)] = &[
 /// Likely guesses that a search for their last word would not resolve, each with our command.
 const GUESSES: &[(&str, &str)] = &[
     ("auth key delete", "auth key revoke"),
+    ("auth key remove", "auth key revoke"),
     ("backup create", "backup run"),
     ("cluster describe", "cluster status"),
     ("cluster list", "cluster members"),
+    ("cluster token delete", "cluster token revoke"),
+    ("cluster token remove", "cluster token revoke"),
     ("node", "cluster members"),
     ("nodes", "cluster members"),
     ("serve", "start"),
@@ -163,6 +166,8 @@ mod tests {
             ("cert server", &["cert issue-server"]),
             ("backup create", &["backup run"]),
             ("auth key delete k", &["auth key revoke"]),
+            ("auth key remove k", &["auth key revoke"]),
+            ("cluster token remove t", &["cluster token revoke"]),
         ] {
             let commands: Vec<String> = expected.iter().map(|path| format!("`bristlecone {path}`")).collect();
             let hint = hint(line).expect(line);

@@ -138,7 +138,7 @@ fn row(kind: &Kind) -> (Lane, Priority, Writer, Class, bool) {
         Kind::StartWorkflowTask(_)      => (Completions, Normal,     Internal,    CannotFail,     false),
         Kind::UndoWorkflowTaskStart(_)  => (Completions, Normal,     Internal,    CannotFail,     true),
         Kind::StickyUnavailable(_)      => (Completions, Normal,     Internal,    CannotFail,     false),
-        Kind::DequeueWorkflow(_)          => (Completions, Normal,     Internal,    CannotFail,     false),
+        Kind::DequeueWorkflow(_)        => (Completions, Normal,     Internal,    CannotFail,     false),
         Kind::CountWorkflow(_)          => (Changes,     Normal,     Internal,    CannotFail,     true),
         Kind::PersistTaskStart(_)       => (Completions, Normal,     Internal,    CannotFail,     true),
         Kind::CompleteWorkflowTask(_)   => (Completions, Completion, Application, Plain,          true),

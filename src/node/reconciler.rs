@@ -40,7 +40,7 @@ use super::identity::removed_message;
 
 /// Interval between reconciliation passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
-/// For a step that has failed.
+/// The pause after a failed reconciliation step.
 const RETRY: RetryPolicy = RetryPolicy::constant("reconciliation", PASS_INTERVAL);
 /// The longest rest between two passes that find nothing to do.
 const REST_MAX: Duration = Duration::from_secs(10);

@@ -415,7 +415,7 @@ pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Res
     if hello.protocol < PROTOCOL_MIN {
         return Err(Refused::other(format!(
             "protocol version {} is no longer supported; this node supports {PROTOCOL_MIN} to {PROTOCOL}: upgrade the \
-             other node",
+             older node",
             hello.protocol
         )));
     }

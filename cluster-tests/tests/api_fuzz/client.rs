@@ -69,8 +69,7 @@ impl Client {
     pub async fn call<Q: Name, A: Message + Default>(&self, node: usize, request: &Q) -> Result<A, Status> {
         let name = Q::NAME.trim_end_matches("Request");
         let path = declared().find(|call| call.name == name).expect("the table has the RPC").path;
-        let transient = [Code::Unavailable, Code::ResourceExhausted];
-        let response = self.retried(node, path, request.encode_to_vec().into(), DEADLINE, &transient).await;
+        let response = self.fetch(node, path, request.encode_to_vec().into()).await;
         let named = |status: Status| Status::new(status.code(), format!("{}: {}", Q::NAME, status.message()));
         A::decode(response.map_err(named)?).map_err(|error| named(Status::data_loss(error.to_string())))
     }

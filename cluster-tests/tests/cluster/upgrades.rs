@@ -1,6 +1,6 @@
 //! Rolling upgrades, rollbacks and `cluster upgrade`, and the refusal of data below the baseline feature level.
 //!
-//! `--test-feature-level` stands in for the next version. `restarts.rs` repeats the upgrade under load.
+//! `--test-feature-level` simulates the next version. `restarts.rs` repeats the upgrade under load.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -109,7 +109,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
 #[tier(ci)]
 async fn a_new_cluster_has_the_highest_level_and_stops_on_unknown_metadata() {
     let mut cluster = Cluster::unstarted("levels", 1);
-    install(cluster.node(1), NEW);
+    cluster.node(1).install(NEW);
     cluster.start_all();
     cluster.wait_healthy().await;
     wait_status(&cluster, "finalized", NEW).await;
@@ -126,7 +126,7 @@ async fn a_new_cluster_has_the_highest_level_and_stops_on_unknown_metadata() {
     rows.put(&unknown_table, b"");
     store.write(&[rows.finish().expect("small")]).and_then(|()| store.flush()).expect("written");
     drop(store);
-    install(node, NEW);
+    node.install(NEW);
     assert_start_fails(node, &["written by a newer version"]).await;
 }
 
@@ -211,18 +211,12 @@ fn count_records(node: &Node) -> Records {
     records
 }
 
-/// Selects the version for the node's next start, by its highest feature level.
-fn install(node: &mut Node, level: u32) {
-    node.flags.retain(|flag| flag != "--test-feature-level");
-    node.flags.extend((level == NEW).then(|| "--test-feature-level".to_owned()));
-}
-
 async fn restart(cluster: &mut Cluster, number: usize, level: u32) {
     let node = cluster.node(number);
     if node.is_running() {
         assert!(node.stop().await.success());
     }
-    install(node, level);
+    node.install(level);
     node.start().expect("spawn the server");
     until("the restarted node", RECOVERY_TIMEOUT, || async {
         let status = cluster.status_of(number).await?;
@@ -235,7 +229,7 @@ async fn restart(cluster: &mut Cluster, number: usize, level: u32) {
 
 /// Starts the old version, which must exit with `message` and the remedy.
 async fn assert_refused(node: &mut Node, message: &str) {
-    install(node, OLD);
+    node.install(OLD);
     assert_start_fails(node, &[message, "use a newer version"]).await;
 }
 

@@ -84,7 +84,7 @@ fn files() -> Vec<(String, PathBuf)> {
         for entry in fs::read_dir(&dir).expect("readable") {
             let path = entry.expect("readable").path();
             let name = path.file_name().expect("named").to_string_lossy().into_owned();
-            if ["target", ".git", ".cluster", "node_modules", "__pycache__", "lib"].contains(&name.as_str()) {
+            if ["target", ".git", ".cluster", "node_modules", "__pycache__"].contains(&name.as_str()) {
                 continue;
             }
             if path.is_dir() {
@@ -488,10 +488,6 @@ fn no_decision_depends_on_the_text_of_an_error() {
         let mut arguments = [".test(", ".exec("].iter().filter_map(|call| line.split_once(call)?.1.split(')').next());
         arguments.any(|argument| argument.ends_with("message"))
     };
-    // `texts` would skip the console's `lib`.
-    let console = fs::read_dir(root().join("src/api/console/assets/lib")).expect("readable").flatten();
-    let console =
-        console.filter_map(|file| Some((file.path().display().to_string(), fs::read_to_string(file.path()).ok()?)));
     let is_checked = |name: &str| {
         let is_server = ["src/", "raft/src/", "storage/src/"].iter().any(|dir| name.starts_with(dir));
         let is_code = (name.ends_with(".rs") || name.ends_with(".js")) && !name.contains("tests");
@@ -499,7 +495,7 @@ fn no_decision_depends_on_the_text_of_an_error() {
         is_server && is_code && name != "src/machine/stuck.rs" && !allowed.iter().any(|it| name.starts_with(it))
     };
     let mut found = Vec::new();
-    for (name, text) in texts().into_iter().filter(|(name, _)| is_checked(name)).chain(console) {
+    for (name, text) in texts().into_iter().filter(|(name, _)| is_checked(name)) {
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         let matches = |line: &&str| is_regex_match(line) || patterns.iter().any(|pattern| line.contains(pattern));
         found.extend(code.lines().filter(matches).map(|line| format!("{name}: {}", line.trim())));

@@ -1,4 +1,4 @@
-//! What authorization and the audit log know about a call. `frontend/rpcs/table.rs` declares every [`Method`].
+//! The authorization and audit rules of a call. `frontend/rpcs/table.rs` declares every [`Method`].
 
 use std::fmt;
 

@@ -131,7 +131,10 @@ impl Console {
         if let Some(name) = path.strip_prefix("rpc/") {
             return self.rpc(name, head, transfer).await;
         }
-        let is_declared = |route: &Route| matches!(route.entrance, Entrance::Console(_, declared) if declared.strip_prefix("/console/") == Some(path));
+        let is_declared = |route: &Route| {
+            let Entrance::Console(_, declared) = route.entrance else { return false };
+            declared.strip_prefix("/console/") == Some(path)
+        };
         if !routes::all().any(is_declared) {
             return Ok(not_found());
         }

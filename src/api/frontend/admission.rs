@@ -421,7 +421,7 @@ impl CheckedCall {
 
 impl Screen for AdmittedCall {
     fn note(&mut self, field: &Seen<'_>) {
-        // The decisions about known fields concern applications. An admin call may carry any stored history.
+        // `fields.txt` does not apply to admin calls, because a restored history may have fields that it rejects.
         if !(field.is_known() && self.rpc.is_admin()) {
             self.findings.note(field);
         }

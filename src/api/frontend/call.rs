@@ -128,7 +128,7 @@ impl Call {
         }
     }
 
-    /// Returns when an admin call must stop waiting, shortly before its deadline. An operator's wait has no maximum.
+    /// Returns when an admin call must stop waiting, shortly before its deadline. [`TIMEOUT_MAX`] does not apply.
     pub(super) fn admin_deadline(&self) -> Instant {
         let deadline = self.deadline.unwrap_or(self.started + TIMEOUT_DEFAULT);
         deadline.checked_sub(ADMIN_MARGIN).map_or(self.started, |deadline| deadline.max(self.started))

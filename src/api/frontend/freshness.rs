@@ -92,7 +92,7 @@ impl Frontend {
     async fn wait_for_barrier_turn(&self) -> Result<()> {
         memory::assign(UNADMITTED, Some(Priority::Waiter))?;
         // Boxed, so that it does not enlarge every call.
-        Box::pin(self.barrier_turns().next(async {})).await;
+        Box::pin(self.barrier_turns().next(|| async {})).await;
         Ok(())
     }
 }

@@ -108,14 +108,14 @@ impl Rpc {
         matches!(&self.action, Action::Handle(policy, _) if policy.long_poll != LongPoll::Never)
     }
 
-    /// Returns what authorization needs to know about the RPC.
+    /// Returns the RPC's authorization and audit rules.
     pub fn method(&self) -> Method {
         let Self { service, name, requirement, narrow_role, audit, .. } = *self;
         Method { service, name, requirement, narrow_role, audit }
     }
 }
 
-/// What a call does to a namespace that is being migrated. This decides whether it is forwarded to Temporal, the
+/// The effect of a call on a namespace that is being migrated. This decides whether it is forwarded to Temporal, the
 /// phases in which it waits, and how its response is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WhileMoving {

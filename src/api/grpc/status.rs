@@ -5,7 +5,7 @@
 //! `google.rpc.Status` with the same code and message, plus the detail. `RESOURCE_EXHAUSTED` also reports its cause and
 //! scope in headers.
 
-use bristlecone_machine::reply::{Cause, code};
+use bristlecone_machine::reply::code;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::google::rpc;
@@ -18,8 +18,6 @@ use tonic::{Code, Status};
 
 use crate::frontend::observe::Outcome;
 
-/// Names the [`Cause`] of an error, if it has one. The console reads it.
-pub(crate) const CAUSE_HEADER: &str = "x-bristlecone-cause";
 /// The prefix of a detail's type URL. Some SDKs compare the whole URL.
 const TYPE_URL_PREFIX: &str = "type.googleapis.com/";
 
@@ -31,15 +29,6 @@ const HEADER_BYTES_MAX: usize = 15 << 10;
 
 /// Converts a rejection into a status, truncating it to fit into the response headers.
 pub fn of(rejection: Rejection) -> Status {
-    let cause = rejection.cause();
-    let mut status = without_cause(rejection);
-    if cause != Cause::Unspecified {
-        status.metadata_mut().insert(CAUSE_HEADER, MetadataValue::from_static(cause.as_str_name()));
-    }
-    status
-}
-
-fn without_cause(rejection: Rejection) -> Status {
     let Rejection { code, mut message, detail, .. } = rejection;
     if message.len() > MESSAGE_BYTES_MAX {
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));

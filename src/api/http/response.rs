@@ -1,6 +1,7 @@
 //! Builds the responses of the JSON API. An error's body is a `google.rpc.Status`, as in Temporal.
 
 use bristlecone_base::proto_json;
+use bristlecone_machine::reply::Cause;
 use bristlecone_proto::entity::Rejection;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
@@ -9,7 +10,9 @@ use tonic::{Code, Status};
 
 use super::json::{self, Format};
 use crate::grpc;
-use crate::grpc::status::CAUSE_HEADER;
+
+/// Names the [`Cause`] of an error, if it has one. The console reads it.
+const CAUSE_HEADER: &str = "x-bristlecone-cause";
 
 /// Builds a response that browsers neither store nor treat as another media type.
 pub fn of(status: StatusCode, media_type: &'static str, body: Bytes) -> http::Response<Bytes> {
@@ -24,15 +27,15 @@ pub fn of(status: StatusCode, media_type: &'static str, body: Bytes) -> http::Re
 
 /// Converts a rejection, with its detail.
 pub(crate) fn error(rejection: Rejection, format: Format) -> http::Response<Bytes> {
+    let cause = rejection.cause();
     let status = grpc::status::of(rejection);
     let body = detailed(&status, format).unwrap_or_else(|| {
         let body = serde_json::json!({ "code": i32::from(status.code()), "message": status.message() });
         Bytes::from(if format.is_pretty { format!("{body:#}") } else { body.to_string() })
     });
     let mut response = of(http_status(status.code()), format.media_type(), body);
-    let cause = status.metadata().get(CAUSE_HEADER).and_then(|cause| HeaderValue::from_bytes(cause.as_bytes()).ok());
-    if let Some(cause) = cause {
-        response.headers_mut().insert(CAUSE_HEADER, cause);
+    if cause != Cause::Unspecified {
+        response.headers_mut().insert(CAUSE_HEADER, HeaderValue::from_static(cause.as_str_name()));
     }
     response
 }

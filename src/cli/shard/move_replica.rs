@@ -25,7 +25,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NODE")]
     to: String,
     /// How long to wait. The replica keeps moving after a timeout.
-    #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = crate::duration::up_to_a_day)]
+    #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = crate::duration::timeout)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,

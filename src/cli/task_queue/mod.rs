@@ -12,7 +12,7 @@ use bristlecone_proto::admin::{
 };
 use clap::{ArgGroup, Subcommand};
 
-use super::cluster::client::{Target, call_with_retries};
+use super::cluster::client::{REQUEST_TIMEOUT, Target, call_with_retries, retry, rpc_error};
 use super::{Outcome, help};
 
 #[derive(Debug, Subcommand)]
@@ -182,10 +182,10 @@ pub(super) async fn describe(args: DescribeArgs<impl Subject>) -> anyhow::Result
 /// Lists the limits on workflows, or those of task queues.
 pub(super) async fn list(scope: Scope, of_workflows: bool) -> anyhow::Result<Outcome> {
     let mut request = ListConcurrencyLimitsRequest { namespace: scope.namespace()?, ..Default::default() };
-    let mut limits = Vec::new();
+    let (mut admin, mut limits) = (scope.target.connect(REQUEST_TIMEOUT).await?, Vec::new());
     loop {
-        let page = call_with_retries(&scope.target, async |admin| admin.list_concurrency_limits(request.clone()).await)
-            .await?;
+        let page = retry(&mut admin, async |admin| admin.list_concurrency_limits(request.clone()).await).await;
+        let page = page.map_err(rpc_error)?;
         limits.extend(if of_workflows { page.workflows } else { page.queues });
         if page.next_page_token.is_empty() {
             break;

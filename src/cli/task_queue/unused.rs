@@ -33,7 +33,7 @@ pub(super) async fn warn_if_unused(target: &Target, namespace: String, subject: 
 }
 
 async fn has_workflow(target: &Target, namespace: String, workflow_type: &str) -> anyhow::Result<bool> {
-    let query = format!("WorkflowType = '{}'", workflow_type.replace('\\', r"\\").replace('\'', r"\'"));
+    let query = format!("WorkflowType = {}", bristlecone_query::Value::Text(workflow_type.to_owned()));
     let request = ListWorkflowExecutionsRequest { namespace, query, page_size: 1, ..Default::default() };
     let mut service = WorkflowServiceClient::new(target.channel(TIMEOUT).await?);
     let page = service.list_workflow_executions(with_deadline(request, TIMEOUT)).await?.into_inner();

@@ -70,7 +70,7 @@ pub const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Polls are re-registered in batches of this size, with [`REGISTER_PAUSE`] between batches.
 const REGISTER_BATCH: usize = 1_024;
 const REGISTER_PAUSE: Duration = Duration::from_millis(25);
-/// Pause before an undecided claim is retried.
+/// Retries of a claim whose outcome is unknown.
 const CLAIM_RETRY: RetryPolicy =
     RetryPolicy::constant("task_claim", Duration::from_millis(250)).with_time_limit(CLAIM_TIMEOUT);
 /// How long a broker waits for the outcome of a claim.

@@ -82,7 +82,7 @@ pub struct Jobs {
 
 #[derive(Debug, Default)]
 struct Record {
-    /// Without the name and the duration of the failure.
+    /// [`Jobs::statuses`] fills in `name` and `failing_seconds`.
     status: JobStatus,
     failing_since: Option<Instant>,
 }

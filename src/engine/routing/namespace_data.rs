@@ -65,9 +65,9 @@ impl NamespaceData {
             EntityId { namespace_id: namespace_id.to_string(), encoded_id: workflow_id, namespace: String::new() };
         let fence = || self.router.call(&entity, Fence {}, deadline);
         match FENCE_RETRY.begin().until(deadline).run(fence, reply::is_unavailable).await {
-            Ok(fenced) => {
-                let covered = fenced.map(|owned| asked.start..asked.end.min(slots::of_message(owned).end));
-                Ok((covered.as_ref().map(slots::to_message), ()))
+            Ok(owned) => {
+                let covered = asked.start..asked.end.min(slots::of_message(owned).end);
+                Ok((Some(slots::to_message(&covered)), ()))
             }
             Err(rejection) => {
                 let (group, reason) = (self.router.owner_of(asked.start)?, rejection.message);

@@ -171,10 +171,6 @@ entity_requests! {
     Quarantine(entity::Quarantine);
     Release(entity::Release);
     CountWorkflow(entity::CountWorkflow) -> HasPermit(bool);
-    Fence(entity::Fence) -> {
-        Option<entity::SlotRange>:
-        Kind::Fenced(slots) => Some(slots),
-        Kind::Done(_) => None
-    };
+    Fence(entity::Fence) -> Fenced(entity::SlotRange);
     PurgeEntity(entity::PurgeEntity);
 }

@@ -54,7 +54,7 @@ const RECEIPT_RETENTION: Duration = Duration::from_secs(12);
 /// Number of attempts to delete a receipt.
 const FORGET_ATTEMPTS: u32 = 10;
 const FORGET_RETRY: RetryPolicy = RetryPolicy::constant("receipt_deletion", BACKOFF_MAX).with_attempts(FORGET_ATTEMPTS);
-/// For a reply that does not fit into the sender's mailbox.
+/// The pause before a reply is pushed again to the sender's full mailbox.
 const REPLY_RETRY: RetryPolicy = RetryPolicy::constant("outbox_reply", BACKOFF_MAX);
 
 /// The undelivered messages, queued by (sender, receiver). The head of each queue is in flight.

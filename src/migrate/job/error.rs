@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use bristlecone_base::retry::{Retries, RetryPolicy, is_transient};
+use bristlecone_engine::metadata::jobs::Job;
 use bristlecone_proto::entity::Rejection;
 use tonic::{Code, Status};
 
@@ -17,7 +18,8 @@ use crate::source;
 
 /// The longest pause between two attempts that fail with a permanent error.
 pub(super) const RECHECK_PAUSE_MAX: Duration = Duration::from_secs(10);
-const RECHECK: RetryPolicy = RetryPolicy::exponential("migration", Duration::from_millis(500), RECHECK_PAUSE_MAX);
+const RECHECK: RetryPolicy =
+    RetryPolicy::exponential(Job::Migrations.name(), Duration::from_millis(500), RECHECK_PAUSE_MAX);
 
 /// Why a step has failed.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -50,15 +50,15 @@ use crate::temporal::Dialer;
 /// The prefix of the workflow id whose dirty marker stands for a worker deployment. The deployment's name follows.
 /// Temporal's listing lags, so it cannot reveal the change.
 pub const DEPLOYMENT_MARKER_PREFIX: &str = "bristlecone-deployment:";
-/// The same prefix for the configuration of a task queue, which Temporal cannot list at all.
+/// The corresponding prefix for the configuration of a task queue, which Temporal cannot list at all.
 pub const QUEUE_MARKER_PREFIX: &str = "bristlecone-task-queue:";
-/// The same prefix for a workflow whose runs Temporal is deleting in the background. Temporal does not show that a
-/// deletion is pending.
+/// The corresponding prefix for a workflow whose runs Temporal is deleting in the background. Temporal does not show
+/// that a deletion is pending.
 pub const DELETION_MARKER_PREFIX: &str = "bristlecone-deletion:";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pauses do not grow, because applications may be waiting for the step.
-pub(crate) const RETRY: RetryPolicy = RetryPolicy::constant("migration", Duration::from_millis(500));
+pub(crate) const RETRY: RetryPolicy = Job::Migrations.retry_policy();
 /// How much history all migrations together may read at a time, in KiB. It takes several times that when decoded.
 const HISTORY_KIB_MAX: u32 = 16 << 10;
 

@@ -117,7 +117,7 @@ impl Session<'_> {
         if let Some((info, processed)) = description.info.as_mut().zip(processed) {
             info.update_time = info.update_time.map(|time| timestamp(nanos(&time).clamp(0, processed.max(0))));
         }
-        // A schedule skips a time that was due before `processed`, even if its jitter deferrals it until afterwards.
+        // A schedule skips a time that was due before `processed`, even if its jitter delays it until afterwards.
         let before_delayed = match processed.filter(|_| jitter(&description) > 0) {
             Some(time) => Some(timestamp(first_missed(&source, id, &description, time).await? - NANOS_PER_MS)),
             None => None,
@@ -357,7 +357,7 @@ async fn limit_backfill(
         return Ok((0, first - NANOS_PER_MS));
     }
     let times = matching_times(source, schedule_id, first - NANOS_PER_MS, last).await?;
-    // The jitter may come back before the backfill ends, and then deferrals a time until just before the next.
+    // The jitter may come back before the backfill ends, and then delays a time until just before the next.
     Ok((count.min(times.len()), times.get(count).map_or(last, |next| next - NANOS_PER_MS)))
 }
 

@@ -115,7 +115,7 @@ over_both!(rejects_an_old_protocol_with_a_reason, |net: Net| async move {
     let answer = Hello::decode(client.receive().await.expect("a Hello").payload).expect("a Hello");
     assert_eq!(
         answer.refused,
-        "protocol version 1 is no longer supported; this node supports 2 to 2: upgrade the other node"
+        "protocol version 1 is no longer supported; this node supports 2 to 2: upgrade the older node"
     );
     assert_eq!(client.receive().await, None);
 });

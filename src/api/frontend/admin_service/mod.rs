@@ -144,7 +144,7 @@ pub struct Admin {
     reports: Arc<cluster_status::StatusReports>,
 }
 
-/// What a handler can take after the [`Admin`]. Its row in the table names the fields.
+/// The arguments that a handler can take after the [`Admin`]. Its row in the table names the fields.
 pub(super) struct Arguments<'a, Q> {
     /// Resolves the namespace of a tenant's call.
     pub frontend: &'a Frontend,

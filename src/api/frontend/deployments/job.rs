@@ -24,12 +24,12 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_query::Filter;
 use bristlecone_storage::planted;
-use bristlecone_storage::runtime::tick;
+use bristlecone_storage::runtime::{next_tick, tick};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use prost_types::Timestamp;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,11 +85,15 @@ impl LeaderJob for DeploymentJob {
     /// Works until no subject is left. Each is retried on its own, so that one failure does not delay the others.
     async fn pass(&mut self) -> Outcome {
         self.start_due();
+        let mut due = next_tick(PASS_INTERVAL);
         while !(self.subjects.is_empty() && self.running.is_empty()) {
             tokio::select! {
                 biased;
                 Some((subject, outcome)) = self.running.next() => self.finish(&subject, outcome),
-                () = tick(PASS_INTERVAL) => self.start_due(),
+                () = sleep_until(due) => {
+                    self.start_due();
+                    due = next_tick(PASS_INTERVAL);
+                }
             }
             let error = self.subjects.values().find_map(|progress| progress.error.clone());
             self.frontend.metadata().jobs().record(Self::JOB, error.map_or(Ok(()), Err));

@@ -1,4 +1,4 @@
-//! Declares every call that a client can make, one row each. A call without a row is not served.
+//! Declares every call that a client can make, one row each. The API port and the console serve no other call.
 //!
 //! `workflows.rs`, `operator.rs` and `admin.rs` have the RPCs, which take the path in `admission.rs` whether they
 //! arrive by gRPC, as JSON or from the console, and whether they run here or are forwarded to Temporal. `routes.rs` has

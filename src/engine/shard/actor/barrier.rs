@@ -21,10 +21,8 @@ impl Actor {
         }
         self.pending.fence(self.ctx.metadata.group().applied());
         if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
-            // Nodes that cannot split shards understand only `Done`.
-            let has_split = self.extent.generation > slots::FIRST_GENERATION;
             let fenced = Kind::Fenced(slots::to_message(&self.slots));
-            self.pending.reply(respond, if has_split { reply::of(fenced) } else { reply::done() });
+            self.pending.reply(respond, reply::of(fenced));
         }
     }
 

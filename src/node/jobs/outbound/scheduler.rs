@@ -128,7 +128,7 @@ impl Scheduler {
             Err(Denied::Until(time)) => return epoch.calls.put_back(&destination, floors, epoch.time_at(time)),
             Err(Denied::Full) => {
                 // The pause lets a limit that was raised take effect.
-                epoch.calls.put_back(&destination, floors, epoch.time_after(RETRY.pause_after(1)));
+                epoch.calls.put_back(&destination, floors, epoch.time_after(RETRY.longest_pause_after(1)));
                 self.waiting.insert(destination);
                 return;
             }

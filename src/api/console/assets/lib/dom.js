@@ -72,7 +72,7 @@ export function patch(target, ...children) {
 }
 
 /**
- * Returns `text` with control characters written as `\uXXXX`. All text nodes pass through it.
+ * Returns `text` with control characters written as `\uNNNN`. All text nodes pass through it.
  * @param {string} text
  */
 export function visible(text) {

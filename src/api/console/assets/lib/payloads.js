@@ -53,7 +53,7 @@ export function payloadSummary(payload, length = 200) {
   return truncate(kind === 'json' && text.startsWith('"') ? payloadValue(payload) ?? text : text, length);
 }
 
-/** Returns JSON text with `\uXXXX` as characters, for reading. Some SDKs escape everything beyond ASCII. */
+/** Returns JSON text with `\uNNNN` as characters, for reading. Some SDKs escape everything beyond ASCII. */
 export function unescaped(text) {
   return text.replace(/\\(?:u([0-9a-f]{4})|\\)/gi, (all, hex) => (hex ? String.fromCharCode(parseInt(hex, 16)) : all));
 }

@@ -279,7 +279,7 @@ rpcs! {
             permission: ClusterAdmin, audit: Always, ids: [namespace, finish], response: Actual,
             scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
         }
-        // Its request has room for the largest batch of events.
+        // The size limit fits the largest batch of history events.
         RestoreEntity {
             types: RestoreEntityRequest => RestoreEntityResponse,
             handler: restore_entity(request, deadline), status: Served, moving: Local,
