@@ -15,6 +15,7 @@ pub mod rate_limit;
 pub mod retry;
 pub mod single_flight;
 pub mod stdio;
+pub mod time_slice;
 pub mod tls;
 pub mod token;
 pub mod traces;

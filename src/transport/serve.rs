@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bristlecone_base::listen::{FileBudget, Pool, State, Usage};
 use bristlecone_base::memory::{self, CallMemory, LARGE_BYTES, Priority};
+use bristlecone_base::time_slice::{Queue, TimeSlice};
 use bristlecone_proto::Message;
 use bristlecone_proto::node::{Notice, Refusal, Request, Response, notice, request};
 use bytes::Bytes;
@@ -68,6 +69,7 @@ impl Peers {
 
 async fn accept_all(peers: Peers, mut listener: Box<dyn Listener>, handler: Arc<dyn Handler>) {
     let pool = Pool::new("internal", FileBudget::current().internal);
+    let time_slice = TimeSlice::new();
     loop {
         let (stream, address) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -77,10 +79,10 @@ async fn accept_all(peers: Peers, mut listener: Box<dyn Listener>, handler: Arc<
             }
         };
         let Some(slot) = pool.admit().await else { continue };
-        let (peers, handler) = (peers.clone(), Arc::clone(&handler));
+        let (peers, handler, requests) = (peers.clone(), Arc::clone(&handler), time_slice.queue());
         let tasks = peers.context.tasks.clone();
         tasks.spawn_request(async move {
-            slot.run(serve_connection(&peers, stream, address.into(), handler, slot.usage())).await;
+            slot.run(serve_connection(&peers, stream, address.into(), handler, requests, slot.usage())).await;
         });
     }
 }
@@ -90,6 +92,7 @@ async fn serve_connection(
     stream: Box<dyn ByteStream>,
     address: Arc<str>,
     handler: Arc<dyn Handler>,
+    requests: Queue,
     usage: &Usage,
 ) {
     let context = &*peers.context;
@@ -113,8 +116,17 @@ async fn serve_connection(
     let coalescing = if lane == Lane::Calls { Coalescing::Yield } else { Coalescing::None };
     let send_queue = Arc::new(SendQueue::new(lane.limits(), coalescing));
     let calls = Arc::new(Calls::default());
-    let session =
-        Session { context, handler, peer, process, peer_state: peer_state.as_deref(), lane, send_queue, calls };
+    let session = Session {
+        context,
+        handler,
+        requests,
+        peer,
+        process,
+        peer_state: peer_state.as_deref(),
+        lane,
+        send_queue,
+        calls,
+    };
     let superseded = async {
         let Some(peer_state) = &peer_state else { return std::future::pending().await };
         tokio::select! {
@@ -153,6 +165,7 @@ async fn replaced(peer_state: &PeerState, lane_guard: &Option<LaneGuard>) {
 struct Session<'a> {
     context: &'a Context,
     handler: Arc<dyn Handler>,
+    requests: Queue,
     peer: PeerIdentity,
     process: Process,
     /// `None` on a restricted connection.
@@ -253,9 +266,14 @@ impl Session<'_> {
                 None => responder.forget(),
             }
         };
+        let (requests, mut task) = (self.requests.clone(), Box::pin(task));
         self.context.tasks.spawn_request(async move {
+            let in_turn = async {
+                requests.wait().await;
+                requests.run(task.as_mut()).await;
+            };
             // An abort comes from `cancel` or `end`, which have already unregistered the call.
-            let _ = Abortable::new(task, registration).await;
+            let _ = Abortable::new(in_turn, registration).await;
         });
     }
 

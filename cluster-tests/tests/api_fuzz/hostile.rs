@@ -56,6 +56,9 @@ const CONNECTION_BYTES_MAX: usize = 8 << 20;
 const LARGE_BYTES: usize = 16 << 10;
 /// The calls of a flood. With responses of 1 MB, they exceed the memory limit.
 const FLOOD_CALLS: usize = 800;
+/// A read that waits for the metadata's read barrier, and the calls of its flood. With 100 kB for each waiting call,
+/// they exceed the memory limit.
+const BARRIER_FLOOD: (&str, usize) = ("DescribeConcurrencyLimit", 6_000);
 
 /// The addresses, calls and credentials that the attackers have.
 struct Targets {
@@ -178,12 +181,15 @@ async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client
             let (_, address) = targets.addresses.iter().find(|(port, _)| *port == call.port).expect("it is served");
             let head = head(call, address, Some(&targets.writer_token)).body(()).expect("a valid request");
             let body = body(call, false, &encode(call, &request));
-            // The console's port takes fewer calls on one connection.
-            let connections = if call.port == Port::Grpc { 1 } else { 4 };
+            let (connections, calls) = match call.port {
+                Port::Grpc if row.name == BARRIER_FLOOD.0 => (2, BARRIER_FLOOD.1),
+                Port::Grpc => (1, FLOOD_CALLS),
+                // These ports take fewer calls on one connection.
+                Port::Http | Port::Console | Port::Metrics => (4, FLOOD_CALLS),
+            };
             let floods = (0..connections).map(|connection| {
                 let (address, head, body) = (address.clone(), head.clone(), body.clone());
-                let attack =
-                    Attack { address, head, body, calls: FLOOD_CALLS / connections, is_finished: true, window: 0 };
+                let attack = Attack { address, head, body, calls: calls / connections, is_finished: true, window: 0 };
                 attack.send(async move |responses| {
                     let workflow = run_workflow(victim, VICTIM, rounds + connection, finish());
                     let (_unread, outcome) = tokio::join!(join_all(responses), workflow);
@@ -198,7 +204,8 @@ async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client
     }
     let expected =
         ["DescribeSchedule", "ListConcurrencyLimits", "ListSchedules", "ListTaskQueues", "ListWorkflowExecutions"];
-    assert!(flooded.is_superset(&expected.into()), "only {flooded:?} have large responses");
+    let expected = expected.into_iter().chain([BARRIER_FLOOD.0]).collect();
+    assert!(flooded.is_superset(&expected), "only {flooded:?} have large responses");
     rounds
 }
 

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use bristlecone_base::time_slice::Queue;
 use futures::FutureExt;
 use tokio::task::coop::unconstrained;
 
@@ -12,14 +13,20 @@ use tokio::task::coop::unconstrained;
 const WAITING_MAX: usize = 32;
 
 /// The executor of one connection. Each waiting task has a reference to it.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Executor(Arc<()>);
+#[derive(Debug, Clone)]
+pub(super) struct Executor(Arc<Queue>);
+
+impl Executor {
+    pub fn new(queue: Queue) -> Self {
+        Self(Arc::new(queue))
+    }
+}
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, call: F) {
         if Arc::strong_count(&self.0) <= WAITING_MAX {
-            let waiting = self.clone();
-            tokio::spawn(futures::future::lazy(move |_| drop(waiting)).then(|()| call));
+            let queue = Arc::clone(&self.0);
+            tokio::spawn(async move { queue.wait().await }.then(|()| call));
             return;
         }
         // The connection's own task begins the call, and reads nothing meanwhile. A call that was reset ends here.

@@ -11,13 +11,14 @@
 //!   call that the client sent before it saw the first frame is still served.
 
 use std::convert::Infallible;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::config::{ConnectionSettings, DynamicConfig, Settings};
 use bristlecone_base::listen::{FileBudget, Pool, Slot};
 use bristlecone_base::memory::Plan;
+use bristlecone_base::time_slice::{Queue, TimeSlice};
 use bristlecone_base::tls::{self, Accepted, Listener, Port, ServerTls, VerifiedClient};
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
@@ -63,6 +64,7 @@ pub struct Pools {
     regular: Pool,
     reserved: Pool,
     uncharged: ByteCount,
+    time_slice: Arc<TimeSlice>,
 }
 
 /// How a port is served.
@@ -95,6 +97,7 @@ impl Pools {
             regular: Pool::new("api", connections_max.saturating_sub(RESERVED_CONNECTIONS)),
             reserved: Pool::new("api_reserved", RESERVED_CONNECTIONS),
             uncharged: ByteCount::default(),
+            time_slice: TimeSlice::new(),
         }
     }
 
@@ -184,7 +187,8 @@ struct Connection {
 
 impl Connection {
     async fn run(mut self, stream: TcpStream, slot: Slot) {
-        if slot.run(self.serve(stream, &slot)).await.is_none() {
+        let queue = self.options.pools.time_slice.queue();
+        if queue.run(pin!(slot.run(self.serve(stream, &slot)))).await.is_none() {
             metrics::counter!("memory_budget_evictions", "account" => "connections").increment(1);
         }
     }
@@ -228,6 +232,9 @@ impl Connection {
         let (handler, caller) = (Arc::clone(&self.handler), client.clone());
         let certificate = verified.as_ref().map(|verified| Arc::clone(verified.certificate()));
         let (remote, uncharged) = (self.remote, Uncharged::new(self.options.pools.uncharged.clone()));
+        let queue = self.options.pools.time_slice.queue();
+        // The calls of HTTP/1 run in the connection's own task.
+        let call_queue = is_http2.then(|| queue.clone());
         let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
             if let Some(remote) = remote {
                 request.extensions_mut().insert(remote);
@@ -235,12 +242,13 @@ impl Connection {
             if let Some(certificate) = &certificate {
                 request.extensions_mut().insert(Arc::clone(certificate));
             }
-            call(&handler, &caller, uncharged.clone(), request)
+            call(&handler, &caller, uncharged.clone(), call_queue.clone(), request)
         });
         let batch = WriteBatch::new(socket);
         let socket = TokioIo::new(&batch);
         let mut http = pin!(if is_http2 {
-            Either::Right(http2_builder(&self.settings(), self.options.streams_max).serve_connection(socket, service))
+            let builder = http2_builder(&self.settings(), self.options.streams_max, queue);
+            Either::Right(builder.serve_connection(socket, service))
         } else {
             Either::Left(http1_builder().serve_connection(socket, service))
         });
@@ -301,14 +309,18 @@ fn call(
     handler: &Handler,
     client: &Client,
     uncharged: Uncharged,
+    queue: Option<Queue>,
     request: http::Request<Incoming>,
 ) -> impl Future<Output = Responded> + Send + use<> {
     let pending = client.begin_request(request.uri().path().starts_with(ADMIN_PATH_PREFIX));
     let mut request = request.map(Body::new);
     request.extensions_mut().insert(client.clone());
-    let response = handler(request);
+    let mut response = handler(request);
     async move {
-        let Ok(response) = response.await;
+        let Ok(response) = match queue {
+            Some(queue) => queue.run(Pin::new(&mut response)).await,
+            None => response.await,
+        };
         Ok(uncharged.track(&pending.client, response))
     }
 }
@@ -324,8 +336,8 @@ fn http1_builder() -> http1::Builder {
     builder
 }
 
-fn http2_builder(settings: &ConnectionSettings, streams_max: u32) -> http2::Builder<Executor> {
-    let mut builder = http2::Builder::new(Executor::default());
+fn http2_builder(settings: &ConnectionSettings, streams_max: u32, queue: Queue) -> http2::Builder<Executor> {
+    let mut builder = http2::Builder::new(Executor::new(queue));
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams_max)
