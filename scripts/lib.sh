@@ -112,6 +112,11 @@ rocksdb_flags=(-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w -incl
   -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX
   -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
   -DROCKSDB_RANGESYNC_PRESENT)
+# Without these, RocksDB computes CRC32C in software. On Arm, it checks the CPU before it uses them.
+case $(uname -m) in
+  x86_64) rocksdb_flags+=(-msse4.2) ;;
+  aarch64) rocksdb_flags+=(-march=armv8-a+crc+crypto) ;;
+esac
 
 # Selects conda-forge's build of the RocksDB version that the crate bundles. Fails if there is none, or no micromamba.
 # The library needs the newer libstdc++ beside it, so programs are linked with its directory as their rpath.

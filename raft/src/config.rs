@@ -61,8 +61,12 @@ pub struct RaftConfig {
     /// How many bytes of log are kept even though their entries are already flushed to the state store. They let a
     /// replica catch up after a short outage without a snapshot.
     pub keep_log_bytes: u64,
-    /// Maximum log bytes retained for a replica that is alive but slow.
+    /// Log bytes that are retained for a replica that is alive but slow, even if the group is small.
     pub keep_log_for_slow_bytes: u64,
+    /// How many log bytes are retained for an absent or slow replica, for each byte that its group has in the store.
+    pub keep_log_per_stored_byte: u64,
+    /// The limit on those bytes for all groups together. The log needs memory for each entry, and a file for each segment.
+    pub keep_log_total_bytes: u64,
     /// Size of the first files of a snapshot. Those of a large snapshot grow.
     pub snapshot_file_bytes_min: u64,
     /// Size of one snapshot chunk.
@@ -106,6 +110,9 @@ impl Default for RaftConfig {
             flush_interval: Duration::from_secs(60),
             keep_log_bytes: 64 << 20,
             keep_log_for_slow_bytes: 1 << 30,
+            // Entries are not compressed, and applying a byte of them costs a fraction of exporting a stored one.
+            keep_log_per_stored_byte: 2,
+            keep_log_total_bytes: 16 << 30,
             snapshot_file_bytes_min: 8 << 20,
             snapshot_chunk_bytes: 1 << 20,
             snapshot_pause_per_kib: Duration::ZERO,

@@ -69,6 +69,9 @@ pub(crate) struct AppendHead {
     pub previous: Option<record::LogId>,
     #[prost(message, optional, tag = "3")]
     pub committed: Option<record::LogId>,
+    /// The entries after this index may still be needed by some replica (`purge.rs`).
+    #[prost(uint64, tag = "4")]
+    pub needed_after: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -44,7 +44,7 @@ use crate::heartbeat::{LeaderContact, Ticker, run_ticker};
 use crate::log_store::{LogStore, decode_vote};
 use crate::network::{Factory, Link};
 use crate::observer::Observer;
-use crate::purge::{LogGrowth, Purger, limited_by_disk};
+use crate::purge::{LogGrowth, Purger, Room, limited_by_disk};
 use crate::runtime::NodeContext;
 use crate::shared::{AppliedState, Shared, group_rows, slots};
 use crate::sleep::Sleep;
@@ -574,9 +574,10 @@ async fn flush_and_purge(groups: Groups) {
             }
             flushed = applied;
         }
-        for group in &open {
+        let stored = env.state.usage().map_or(0, |usage| usage.disk);
+        for (group, room) in open.iter().zip(Room::of(&open, stored, env.log.free_bytes(), &config)) {
             // If the group is stopping or busy, the next round tries again.
-            if let Err(error) = purger.purge(group, &config).await {
+            if let Err(error) = purger.purge(group, &config, room).await {
                 tracing::debug!(group = group.id(), %error, "failed to purge the log");
             }
         }

@@ -101,6 +101,7 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     };
     if higher_vote.is_none() {
         group.inner.leader_contact.append.record();
+        group.inner.shared.set_needed_after(head.needed_after);
     }
     Ok(frame::response(&AppendResponse { outcome, vote: higher_vote.as_ref().map(types::vote_to) }))
 }

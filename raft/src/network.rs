@@ -231,7 +231,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         option: RPCOption,
     ) -> Rpc<AppendResult<TypeConfig>> {
         let lane = Lane::Append { group: self.link.shared.group };
-        let bytes = encode_append(self.link.shared.group, &request);
+        let bytes = encode_append(&self.link.shared, &request);
         let response = self.link.call(self.to, lane, bytes, option.hard_ttl()).await?;
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         append_result(self.to, &response, request.prev_log_id, last)
@@ -356,13 +356,14 @@ impl Client {
 }
 
 /// Encodes openraft's append request in the wire format.
-pub(crate) fn encode_append(group: crate::GroupId, request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
+pub(crate) fn encode_append(shared: &Shared, request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
     let head = AppendHead {
         vote: Some(types::vote_to(&request.vote)),
         previous: request.prev_log_id.as_ref().map(types::log_id_to),
         committed: request.leader_commit.as_ref().map(types::log_id_to),
+        needed_after: shared.needed_after(),
     };
-    frame::append_request(group, &head, &request.entries)
+    frame::append_request(shared.group, &head, &request.entries)
 }
 
 /// Converts the response to an append of the entries after `previous`, up to `last`, to openraft's type.

@@ -165,7 +165,7 @@ where
         let last_entry = request.entries.last().map(|entry| entry.log_id);
         let entry_bytes = request.entries.iter().map(|entry| entry.encoded.len()).sum();
         request.leader_commit = self.pacer.commit_to_send(request.leader_commit, last_entry, entry_bytes);
-        let frame = encode_append(self.link.shared.group, &request);
+        let frame = encode_append(&self.link.shared, &request);
         let bytes = frame.len();
         self.bytes_in_flight += bytes;
         let timeout = self.timeout + self.peer.transfer_time(self.bytes_in_flight);

@@ -5,8 +5,9 @@
 //! - The durable applied index. It is read back from the store, not assumed.
 //! - The last index of any snapshot that is being sent.
 //! - The index up to which a backup has stored the log (`shipping.rs`).
-//! - On the leader, the index of the slowest live replica, unless that replica is too many bytes behind. The
-//!   limit is higher for a while after a snapshot, by the entries that were appended during its transfer.
+//! - The index of the slowest replica, while its entries are cheaper to send than a snapshot and the disk has room.
+//!   A replica that responds may lag by more, and by yet more for a while after its snapshot. The leader tells the
+//!   followers this index, so that the next leader has the entries too.
 //! - An index that keeps the most recent entries, so that a replica can catch up after a short outage. This margin is
 //!   limited by size and by age.
 
@@ -30,7 +31,7 @@ use crate::group::Group;
 const WATERMARKS_MAX: usize = 256;
 /// After this many flush intervals, the log may be purged up to a watermark even if the log has barely grown since.
 const WATERMARK_AGE_MAX: u32 = 5;
-/// The log is not retained for a replica that has not responded for this long.
+/// A replica that has not responded for this long is absent.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for openraft to register a metadata-only snapshot.
 const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +48,15 @@ pub(crate) struct LogGrowth {
 #[derive(Debug, Default)]
 pub(crate) struct Purger {
     watermarks: BTreeMap<GroupId, VecDeque<FlushWatermark>>,
+}
+
+/// What limits the log that one group keeps for its replicas, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Room {
+    /// The estimated size of the group's rows on disk.
+    pub stored: u64,
+    /// The group's share of the free disk space.
+    pub disk: u64,
 }
 
 /// The state of a group at one flush.
@@ -94,7 +104,7 @@ impl Purger {
     }
 
     /// Purges one group's log as far as is safe.
-    pub async fn purge(&mut self, group: &Group, config: &RaftConfig) -> Result<(), Error> {
+    pub async fn purge(&mut self, group: &Group, config: &RaftConfig, room: Room) -> Result<(), Error> {
         let durable = match planted!(PurgeAboveFlushed) {
             true => group.applied(),
             false => group.inner.shared.persisted()?.last_log_id.map_or(0, |id| id.index),
@@ -104,10 +114,11 @@ impl Purger {
         let watermarks = self.watermarks.entry(group.id()).or_default();
         let now = FlushWatermark { index: durable, bytes: group.inner.shared.appended_bytes(), at: Instant::now() };
         record_watermark(watermarks, now);
-        let Some(upto) = target(group, watermarks, now, config) else {
+        let purged = group.inner.core.metrics().borrow_watched().purged.map_or(0, |id| id.index);
+        let needed = needed_by_replicas(group, purged, config, room);
+        let Some(upto) = target(group, watermarks, now, config).map(|upto| upto.min(needed)) else {
             return Ok(());
         };
-        let purged = group.inner.core.metrics().borrow_watched().purged.map_or(0, |id| id.index);
         if upto <= purged {
             return Ok(());
         }
@@ -126,6 +137,19 @@ pub(crate) fn limited_by_disk(config: &RaftConfig, free: u64, groups: usize) -> 
         keep_log_bytes: config.keep_log_bytes.min(each),
         keep_log_for_slow_bytes: config.keep_log_for_slow_bytes.min(each * 2),
         ..config.clone()
+    }
+}
+
+impl Room {
+    /// Returns the room of each of the `open` groups, for a store of `stored` bytes on a disk with `free` bytes.
+    pub fn of(open: &[Group], stored: u64, free: u64, config: &RaftConfig) -> Vec<Self> {
+        let slots = |group: &Group| {
+            let extent = group.inner.shared.with_applied(|applied| applied.extent).unwrap_or_default();
+            u64::from(extent.end_slot.saturating_sub(extent.first_slot))
+        };
+        let all_slots = open.iter().map(slots).sum::<u64>().max(1);
+        let disk = (free / 4).max(2 << 20).min(config.keep_log_total_bytes) / open.len().max(1) as u64;
+        open.iter().map(|group| Self { stored: stored / all_slots * slots(group), disk }).collect()
     }
 }
 
@@ -158,33 +182,35 @@ fn target(
     if let Some(index) = group.inner.shared.kept_after() {
         upto = upto.min(index);
     }
-    if let Some(index) = slowest_live_replica(group, watermarks, now, config) {
-        upto = upto.min(index);
-    }
     Some(upto.min(group.inner.kept_for_backup.load(Ordering::Relaxed)))
 }
 
-/// Returns the matched index of the slowest live replica that is not too far behind. Returns `None` on a follower.
-fn slowest_live_replica(
-    group: &Group,
-    watermarks: &VecDeque<FlushWatermark>,
-    now: FlushWatermark,
-    config: &RaftConfig,
-) -> Option<u64> {
+/// Returns the index after which this node keeps the entries for other replicas.
+fn needed_by_replicas(group: &Group, purged: u64, config: &RaftConfig, room: Room) -> u64 {
+    let (shared, log) = (&group.inner.shared, &group.inner.log);
+    let fits = |index: u64, bytes: u64| index >= purged && log.bytes_after(group.id(), index) <= bytes;
+    // This also stands for a replica that a new leader has not reached yet.
+    let earlier = shared.needed_after().max(purged);
     let metrics = group.inner.core.data_metrics();
     let metrics = metrics.borrow_watched();
-    let (replicas, acks) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
-    let live = |node| acks.get(node).copied().flatten().is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT);
-    let near = |index: u64| {
-        // If the replica is behind even the oldest watermark, use that watermark. The replica lacks at least the bytes
-        // that were appended since then.
-        let watermark = watermarks.iter().rev().find(|watermark| watermark.index <= index).or(watermarks.front());
-        let behind = watermark.map_or(0, |watermark| now.bytes - watermark.bytes);
-        behind <= config.keep_log_for_slow_bytes.saturating_add(group.inner.shared.catch_up_bytes())
+    let Some((replicas, acks)) = metrics.replication.as_ref().zip(metrics.heartbeat.as_ref()) else {
+        // A group sleeps only if all of its replicas have caught up, and then its leader sends no index.
+        if group.inner.leader_contact.pulse.is_within(2 * config.pulse_interval()) {
+            shared.set_needed_after(group.applied());
+        }
+        return Some(shared.needed_after().max(purged)).filter(|index| fits(*index, room.disk)).unwrap_or(u64::MAX);
     };
-    let indexes = replicas.iter().filter(|(node, _)| live(*node)).map(|(_, id)| id.map_or(0, |id| id.index));
-    // An empty replica needs a snapshot in any case.
-    indexes.filter(|index| *index > 0 && near(*index)).min()
+    let if_absent =
+        config.keep_log_bytes.max(room.stored.saturating_mul(config.keep_log_per_stored_byte).min(room.disk));
+    let if_live = if_absent.max(config.keep_log_for_slow_bytes).saturating_add(shared.catch_up_bytes());
+    let is_live = |node| acks.get(node).copied().flatten().is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT);
+    let needs = replicas.iter().filter_map(|(node, matched)| {
+        let index = matched.map_or(earlier, |id| id.index);
+        fits(index, if is_live(node) { if_live } else { if_absent }).then_some(index)
+    });
+    let needed = needs.chain(shared.kept_after()).min().unwrap_or(u64::MAX);
+    shared.set_needed_after(needed.min(group.applied()));
+    needed
 }
 
 /// Purges the log up to `upto`. openraft only purges up to a snapshot, so this first builds a metadata-only one.

@@ -51,6 +51,8 @@ pub(crate) struct Shared {
     kept: Mutex<BTreeMap<u64, u64>>,
     /// The log bytes that accumulated while a snapshot was sent, and until when its receiver may lag by that much more.
     catch_up: Mutex<Option<(u64, Instant)>>,
+    /// The index after which the leader keeps the entries for some replica. It is 0 until this process has learned it.
+    needed_after: AtomicU64,
     /// Set before the replica's rows are deleted.
     is_removed: AtomicBool,
     /// Total size of the entries that this process has appended to the group's log.
@@ -93,6 +95,7 @@ impl Shared {
             index,
             kept: Mutex::new(BTreeMap::new()),
             catch_up: Mutex::new(None),
+            needed_after: AtomicU64::new(0),
             is_removed: AtomicBool::new(false),
             appended_bytes: AtomicU64::new(0),
             committed: AtomicU64::new(0),
@@ -153,6 +156,14 @@ impl Shared {
     /// Returns the highest index that may be purged while the current snapshots are being sent.
     pub fn kept_after(&self) -> Option<u64> {
         self.kept.lock().values().min().copied()
+    }
+
+    pub fn needed_after(&self) -> u64 {
+        self.needed_after.load(Ordering::Relaxed)
+    }
+
+    pub fn set_needed_after(&self, index: u64) {
+        self.needed_after.store(index, Ordering::Relaxed);
     }
 
     pub fn set_committed(&self, index: u64) {

@@ -99,6 +99,26 @@ impl Repository {
         Ok(())
     }
 
+    /// Like [`Repository::check_point`], but assumes that the objects of an `earlier` point on the same base exist.
+    ///
+    /// # Errors
+    /// As for [`Repository::open_point`].
+    pub async fn check_point_since(&self, point: &Point, earlier: Option<&Point>) -> Result<(), Error> {
+        let Some(earlier) = earlier.filter(|earlier| earlier.manifest_id == point.manifest_id) else {
+            return self.check_point(point).await;
+        };
+        let base = self.read_manifest(point).await?;
+        for target in &point.groups {
+            match earlier.groups.iter().find(|at| group_of(at) == group_of(target)) {
+                Some(at) => {
+                    self.plan_log(at.index, target, &point.writers).await?.route(at.index).1.map_or(Ok(()), Err)?;
+                }
+                None => drop(self.check_group(&base, point, target).await?),
+            }
+        }
+        Ok(())
+    }
+
     /// Reads a point, and makes the checks of [`Repository::check_point`].
     ///
     /// # Errors

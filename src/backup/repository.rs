@@ -19,6 +19,8 @@ use super::{Cut, Error, PointRef, names, plan};
 pub const SEGMENT_BYTES: usize = 8 << 20;
 /// The number of objects that one request lists.
 const PAGE_OBJECTS: usize = 1_000;
+/// The pages of a listing double up to this size, because a directory store reads all names for each.
+const PAGE_OBJECTS_MAX: usize = 32_000;
 const MILLISECOND: UnixNanos = 1_000_000;
 
 /// The backups of one cluster. Clones are cheap.
@@ -205,7 +207,7 @@ impl Repository {
 
     /// Lists the objects below `dir` whose keys are above `after`, in order, one page at a time.
     pub(super) fn objects(&self, dir: &str, after: Option<String>) -> BoxStream<'static, Result<Object, Error>> {
-        let first = Some((self.store.clone(), dir.to_owned(), after));
+        let first = Some((self.store.clone(), dir.to_owned(), after, PAGE_OBJECTS));
         stream::try_unfold(first, next_page).map_ok(|page| stream::iter(page).map(Ok)).try_flatten().boxed()
     }
 
@@ -215,15 +217,15 @@ impl Repository {
     }
 }
 
-/// The store, the directory and the last key of a listing, or `None` after its last page.
-type Listing = Option<(Store, String, Option<String>)>;
+/// The store, the directory, the last key and the next page size of a listing, or `None` after its last page.
+type Listing = Option<(Store, String, Option<String>, usize)>;
 
 async fn next_page(listing: Listing) -> Result<Option<(Vec<Object>, Listing)>, Error> {
-    let Some((store, dir, after)) = listing else {
+    let Some((store, dir, after, limit)) = listing else {
         return Ok(None);
     };
-    let page = store.list(&dir, after.as_deref(), PAGE_OBJECTS).await?;
-    let next = page.get(PAGE_OBJECTS - 1).map(|last| (store, dir, Some(last.key.clone())));
+    let page = store.list(&dir, after.as_deref(), limit).await?;
+    let next = page.get(limit - 1).map(|last| (store, dir, Some(last.key.clone()), (2 * limit).min(PAGE_OBJECTS_MAX)));
     Ok(Some((page, next)))
 }
 

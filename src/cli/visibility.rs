@@ -44,15 +44,15 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
     let bar = ProgressBar::new(SLOTS.into()).with_style(ProgressStyle::with_template("{bar:40} {pos}/{len} slots")?);
     let (mut found, mut left) = (VisibilityFaults::default(), VisibilityFaults::default());
-    let mut slot = 0;
-    while slot < u32::from(SLOTS) {
+    let (mut slot, mut unfinished) = (0, Vec::new());
+    while slot < u32::from(SLOTS) || !unfinished.is_empty() {
         // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
         let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
         let namespace = args.namespace.clone().unwrap_or_default();
-        let request = with_deadline(CheckVisibilityRequest { namespace, slot, rebuild }, CHECK_TIMEOUT);
+        let request = with_deadline(CheckVisibilityRequest { namespace, slot, rebuild, unfinished }, CHECK_TIMEOUT);
         let checked = admin.check_visibility(request).await.map_err(rpc_error)?.into_inner();
-        anyhow::ensure!(checked.next_slot > slot, "the check made no progress at slot {slot}; run the command again");
-        slot = checked.next_slot;
+        anyhow::ensure!(!checked.slots.is_empty(), "the check made no progress at slot {slot}; run the command again");
+        (slot, unfinished) = (checked.next_slot, checked.unfinished);
         for check in checked.slots {
             add(&mut found, &check.found.unwrap_or_default());
             add(&mut left, &check.left.unwrap_or_default());

@@ -96,11 +96,12 @@ impl Env {
 
     /// The slow second step of [`Env::system`]: prepares the locked data directory and opens the state store.
     pub(super) fn open(config: &NodeConfig, lock: Option<Arc<dyn DirLock>>, tasks: Tasks) -> anyhow::Result<Self> {
-        let files = FileBudget::current();
+        // An open file takes a few kilobytes outside the cache.
+        let open_files_max = FileBudget::current().store.min(config.memory.limit >> 18);
         let options = |base: RocksOptions| RocksOptions {
             memtable_bytes: config.memory.memtables(),
             cache_bytes: config.memory.store - config.memory.memtables(),
-            open_files_max: base.open_files_max.min(i32::try_from(files.store).unwrap_or(i32::MAX)),
+            open_files_max: base.open_files_max.min(i32::try_from(open_files_max).unwrap_or(i32::MAX)),
             ..base
         };
         let (vfs, state, repairable): (Arc<dyn Vfs>, Arc<dyn StateStore>, _) = match &config.data_dir {

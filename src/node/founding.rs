@@ -53,6 +53,9 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
         hold: None,
         placement: None,
         sized_for_nodes: 0,
+        index_version: bristlecone_query::INDEX_VERSION,
+        index_built_slots: 0,
+        index_built: None,
     });
     founding
 }

@@ -7,6 +7,7 @@ use bristlecone_api::frontend::batch;
 use bristlecone_api::grpc::ApiService;
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::in_flight::InFlight;
+use bristlecone_base::listen::FileBudget;
 use bristlecone_base::live_charts::Statistics;
 use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::{Clocks, Disk};
@@ -171,6 +172,7 @@ async fn identify(node: &Reachable) -> anyhow::Result<Identified> {
 }
 
 fn raft_env(Reachable { config, env, peers, policy, .. }: &Reachable, member: &Identified) -> RaftEnv {
+    let (files, segment_bytes) = (FileBudget::current().storage_reserve, LogOptions::default().segment_bytes);
     let raft_config = env.tuning.as_ref().map_or_else(RaftConfig::default, |tuning| tuning.raft.clone());
     RaftEnv {
         node_id: member.startup.identity.node_id,
@@ -184,6 +186,7 @@ fn raft_env(Reachable { config, env, peers, policy, .. }: &Reachable, member: &I
         config: RaftConfig {
             staging_dir: env.snapshots_dir(config),
             append_window_bytes: config.memory.append_window(),
+            keep_log_total_bytes: (config.memory.limit as u64 * 8).min(files as u64 / 2 * segment_bytes),
             feature_level_max: policy.supported.max,
             prompt_group: Some(META_GROUP),
             ..raft_config

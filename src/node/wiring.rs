@@ -34,6 +34,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::reconciler::ReconcilerContext;
 use super::{Env, NodeConfig, TestService};
+use crate::jobs::indexing::Indexing;
 use crate::jobs::namespace_deletion::NamespaceDeletion;
 use crate::jobs::outbound;
 use crate::jobs::outbound::call::Services;
@@ -69,7 +70,7 @@ pub(super) struct Components {
     pub admin: Admin,
     pub backup: Arc<BackupAgent>,
     /// The background jobs, with their names.
-    pub jobs: [(&'static str, BoxFuture<'static, ()>); 8],
+    pub jobs: [(&'static str, BoxFuture<'static, ()>); 9],
     pub reconciler: Arc<ReconcilerContext>,
 }
 
@@ -159,6 +160,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         ("exports", bristlecone_migrate::export::run(migrations.clone())),
         ("outbound calls", outbound),
         ("workflow limits", meta.jobs().run(counting)),
+        ("indexing", meta.jobs().run(Indexing::new(meta.clone(), visibility.clone()))),
     ];
     let reconciler = Arc::new(ReconcilerContext {
         me,

@@ -29,6 +29,11 @@ pub(super) trait Backend: Debug + Send + Sync + 'static {
     /// only if there are no more.
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>, limit: usize) -> Attempt<'a, Vec<Object>>;
 
+    /// Returns the most objects to ask for in one call of [`Backend::list`].
+    fn page_objects_max(&self) -> usize {
+        1_000
+    }
+
     /// Returns the names of the directories in `prefix` that hold objects, in any order. May stop once it has more than
     /// [`DIRS_MAX`].
     fn list_dirs<'a>(&'a self, prefix: &'a str) -> Attempt<'a, Vec<String>>;

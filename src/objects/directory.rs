@@ -116,6 +116,11 @@ impl Backend for Directory {
         })
     }
 
+    /// Each page reads the whole directory.
+    fn page_objects_max(&self) -> usize {
+        32_000
+    }
+
     fn list_dirs<'a>(&'a self, prefix: &'a str) -> Attempt<'a, Vec<String>> {
         let prefix = prefix.to_string();
         self.run(move |tree| tree.list_dirs(&prefix))

@@ -30,8 +30,6 @@ const RETRY: RetryPolicy =
     RetryPolicy::exponential("object_store", Duration::from_millis(200), Duration::from_millis(400))
         .with_attempts(3)
         .with_time_limit(Duration::from_secs(5));
-/// The most objects that one listing request asks for.
-const PAGE_OBJECTS_MAX: usize = 1000;
 
 /// An entry of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,7 +177,7 @@ impl Store {
             let mut after = after.map(|after| format!("{base}{after}"));
             let mut objects = Vec::new();
             while objects.len() < limit {
-                let wanted = (limit - objects.len()).min(PAGE_OBJECTS_MAX);
+                let wanted = (limit - objects.len()).min(self.backend.page_objects_max());
                 let page = self.list_page(&prefix, after.as_deref(), wanted).await?;
                 let is_last = page.len() < wanted;
                 after = page.last().map(|object| object.key.clone());

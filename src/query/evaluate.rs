@@ -4,12 +4,14 @@ use std::cmp::Ordering;
 
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::record::Visibility;
+use bristlecone_proto::temporal::api::common::v1::Payload;
+use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_storage::state::keys::{Double, IndexValue, Part};
 
 use super::attribute::Attribute;
 use super::resolve::{Check, Condition, Order, Sort};
 use super::time::saturate;
-use super::value::{Value, decode_payload, status_name};
+use super::value::{Value, declared_type, decode_payload, status_name};
 
 /// Returns whether the visibility record `execution` satisfies `condition`.
 pub(super) fn matches(condition: &Condition, execution: &Visibility) -> bool {
@@ -24,7 +26,7 @@ pub(super) fn matches(condition: &Condition, execution: &Visibility) -> bool {
 /// Appends the execution's sort key to `key`. Comparing two keys as bytes gives the order that `order_by` describes.
 pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut Vec<u8>) {
     for sort in order_by {
-        let Some(value) = values(&sort.attribute, execution).into_iter().next() else {
+        let Some(value) = values(&sort.attribute.name, sort.attribute.kind, execution).into_iter().next() else {
             key.push(1);
             continue;
         };
@@ -42,6 +44,34 @@ pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut V
             key.iter_mut().skip(start).for_each(|byte| *byte = !*byte);
         }
     }
+}
+
+impl Sort {
+    /// Returns the start of the sort key of a run whose first value is `value`, or that has none.
+    pub fn key_of(&self, value: Option<&IndexValue<'_>>) -> Vec<u8> {
+        let Some(value) = value else { return vec![1] };
+        let mut key = Vec::with_capacity(64);
+        key.push(0);
+        match value {
+            IndexValue::Double { value: Double(0.0) } => IndexValue::Double { value: Double(0.0) }.write(&mut key),
+            value => value.write(&mut key),
+        }
+        if self.descending {
+            key.iter_mut().skip(1).for_each(|byte| *byte = !*byte);
+        }
+        key
+    }
+
+    /// The inverse of [`Sort::key_of`]. `key` may continue after the value.
+    pub fn value_in(&self, key: &[u8]) -> Option<IndexValue<'static>> {
+        let encoded = key.strip_prefix(&[0])?.iter().map(|byte| if self.descending { !byte } else { *byte });
+        Some(IndexValue::take(&mut encoded.collect::<Vec<u8>>().as_slice())?.into_owned())
+    }
+}
+
+/// Returns the values that a system attribute has in a record.
+pub fn system_values(name: &str, execution: &Visibility) -> Vec<Value> {
+    values(name, Kind::Unspecified, execution)
 }
 
 /// Converts a value to its form in index keys. Times before 1678 or after 2262 are clamped.
@@ -62,36 +92,38 @@ fn test(attribute: &Attribute, check: &Check, execution: &Visibility) -> bool {
     if let (Some(text), Check::Equal(Value::Text(wanted))) = (string_field(&attribute.name, execution), check) {
         return text == wanted && !text.is_empty();
     }
-    values(attribute, execution).iter().any(|value| passes(value, check))
+    values(&attribute.name, attribute.kind, execution).iter().any(|value| check.passes(value))
 }
 
-/// Returns whether one value of an attribute passes `check`.
-pub(super) fn passes(value: &Value, check: &Check) -> bool {
-    let ordered = |other: &Value, wanted: fn(Ordering) -> bool| value.order(other).is_some_and(wanted);
-    match check {
-        Check::Matches(query) => matches!(value, Value::Text(text) if query.matches(text)),
-        Check::Equal(wanted) => ordered(wanted, Ordering::is_eq),
-        Check::Order(Order::Less, bound) => ordered(bound, Ordering::is_lt),
-        Check::Order(Order::LessEqual, bound) => ordered(bound, Ordering::is_le),
-        Check::Order(Order::Greater, bound) => ordered(bound, Ordering::is_gt),
-        Check::Order(Order::GreaterEqual, bound) => ordered(bound, Ordering::is_ge),
-        Check::In(wanted) => wanted.binary_search_by(|one| one.order(value).unwrap_or(Ordering::Less)).is_ok(),
-        Check::Between(from, to) => ordered(from, Ordering::is_ge) && ordered(to, Ordering::is_le),
-        Check::StartsWith(prefix) => match value {
-            Value::Text(text) => text.starts_with(prefix.as_str()),
-            Value::Status(status) => status_name(*status).starts_with(prefix.as_str()),
-            Value::Int(_) | Value::Double(_) | Value::Bool(_) | Value::Time(_) => false,
-        },
-        Check::Present => true,
+impl Check {
+    /// Returns whether one value of an attribute passes the check.
+    pub fn passes(&self, value: &Value) -> bool {
+        let ordered = |other: &Value, wanted: fn(Ordering) -> bool| value.order(other).is_some_and(wanted);
+        match self {
+            Self::Matches(query) => matches!(value, Value::Text(text) if query.matches(text)),
+            Self::Equal(wanted) => ordered(wanted, Ordering::is_eq),
+            Self::Order(Order::Less, bound) => ordered(bound, Ordering::is_lt),
+            Self::Order(Order::LessEqual, bound) => ordered(bound, Ordering::is_le),
+            Self::Order(Order::Greater, bound) => ordered(bound, Ordering::is_gt),
+            Self::Order(Order::GreaterEqual, bound) => ordered(bound, Ordering::is_ge),
+            Self::In(wanted) => wanted.binary_search_by(|one| one.order(value).unwrap_or(Ordering::Less)).is_ok(),
+            Self::Between(from, to) => ordered(from, Ordering::is_ge) && ordered(to, Ordering::is_le),
+            Self::StartsWith(prefix) => match value {
+                Value::Text(text) => text.starts_with(prefix.as_str()),
+                Value::Status(status) => status_name(*status).starts_with(prefix.as_str()),
+                Value::Int(_) | Value::Double(_) | Value::Bool(_) | Value::Time(_) => false,
+            },
+            Self::Present => true,
+        }
     }
 }
 
 /// Returns the execution's values for an attribute: none if it is unset, and possibly several for a list.
-fn values(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
+fn values(name: &str, kind: Kind, execution: &Visibility) -> Vec<Value> {
     let closed = execution.close_time.is_some();
     let time = |time: Option<&prost_types::Timestamp>| time.map(|time| Value::Time(nanos(time).into()));
     let at_close = |value: i64| closed.then_some(Value::Int(value));
-    let builtin = match attribute.name.as_str() {
+    let builtin = match name {
         "ExecutionStatus" => Some(Value::Status(execution.status())),
         "StartTime" => time(execution.start_time.as_ref()),
         "ExecutionTime" => time(execution_time(execution)),
@@ -104,18 +136,25 @@ fn values(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
         name => match string_field(name, execution) {
             Some("") => None,
             Some(text) => Some(Value::Text(text.to_owned())),
-            None => return decoded_values(attribute, execution),
+            None => return decoded_values(name, kind, execution),
         },
     };
     builtin.into_iter().collect()
 }
 
-fn decoded_values(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
+fn decoded_values(name: &str, kind: Kind, execution: &Visibility) -> Vec<Value> {
     let fields = execution.search_attributes.as_ref().map(|attributes| &attributes.indexed_fields);
-    match fields.and_then(|fields| fields.get(&attribute.name)) {
-        Some(payload) => decode_payload(payload, attribute.kind),
-        None => Vec::new(),
+    match fields.and_then(|fields| fields.get(name)) {
+        Some(payload) if !has_other_type(payload, kind) => decode_payload(payload, kind),
+        Some(_) | None => Vec::new(),
     }
+}
+
+/// Returns whether a value is from before its attribute was removed and added again as a `kind`. The index has it only
+/// under its own type, so it counts as not set.
+fn has_other_type(payload: &Payload, kind: Kind) -> bool {
+    let indexed_as = |kind| if kind == Kind::KeywordList { Kind::Keyword } else { kind };
+    declared_type(payload).is_some_and(|declared| indexed_as(declared) != indexed_as(kind))
 }
 
 /// Returns a system attribute that is a string field of the record, or `None` for any other attribute.

@@ -11,6 +11,7 @@
 //! so they match executions that lack the attribute.
 
 mod attribute;
+mod bounds;
 mod display;
 mod evaluate;
 mod lex;
@@ -31,14 +32,15 @@ use bristlecone_proto::record::Visibility;
 pub use attribute::{
     Attribute, NAMESPACE_DIVISION, PREDEFINED, STUCK, SYSTEM, Standalone, WAITING_FOR, is_reserved, type_of,
 };
-pub use evaluate::index_value;
+pub use bounds::{ALL_TIMES, Bounds, CLOSED_STATUSES, OPEN_STATUSES, Times, all_true, any_true, overlap};
+pub use evaluate::{index_value, system_values};
 pub use memory::parsing_bytes;
-pub use plan::{Access, Probe};
+pub use plan::{Access, INDEX_VERSION, Probe};
 pub use resolve::{Check, Condition, GroupBy, Order, Sort};
 pub use syntax::{Expr, Literal, Operator, OrderBy, Query, Test};
 pub use text::{TextQuery, words};
 pub use time::parse_datetime;
-pub use value::{Value, decode_payload, status_name};
+pub use value::{Value, declared_type, decode_payload, status_name};
 
 /// A visibility query whose names and types have been resolved.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -159,31 +161,30 @@ impl Filter {
 
     /// Returns alternative plans for finding the matches without a full scan, or none if a full scan is required.
     ///
-    /// Each plan is a union of index ranges that contains every match. It may contain other records too.
-    pub fn plans(&self) -> Vec<Vec<Access>> {
+    /// Each plan is a union of index ranges that contains every match. It may contain other records too. It uses only
+    /// the indexes up to `index_version`; see [`INDEX_VERSION`].
+    pub fn plans(&self, index_version: u32) -> Vec<Vec<Access>> {
         // The search samples every plan, so a long AND must not produce one plan for each of its operands.
         const PLANS_MAX: usize = 64;
-        let Some(condition) = self.condition.as_ref().filter(|_| self.plan_bytes() <= memory::PLAN_BYTES_MAX) else {
+        let Some((condition, planner)) = self.condition.as_ref().zip(self.planner(index_version)) else {
             return Vec::new();
         };
-        let mut plans = plan::plans(condition, plan::WordLookups::of(condition));
+        let mut plans = planner.plans(condition);
         plans.truncate(PLANS_MAX);
         plans
     }
 
-    /// Returns a plan that yields the matches in the requested order. One exists only if the sole sort key is the start
-    /// time or the ascending workflow id.
-    pub fn plan_in_order(&self) -> Option<Vec<Access>> {
-        if self.is_ordered_by_workflow_id() {
-            return Some(plan::by_workflow_id());
-        }
-        let [sort] = self.order_by.as_slice() else { return None };
-        (sort.attribute.name == "StartTime").then(|| plan::by_start(self.condition.as_ref(), sort.descending))
+    /// Returns a plan for the first `ORDER BY` attribute. Every match is in some range under the value that it sorts
+    /// by, or in the range of [`Probe::Several`]. The ranges of all open or closed runs stand for the start time in an
+    /// order of times, for Running in the order of statuses, and otherwise for no value.
+    pub fn plan_in_order(&self, index_version: u32) -> Option<Vec<Access>> {
+        self.planner(index_version)?.in_order(self.condition.as_ref(), &self.order_by.first()?.attribute)
     }
 
-    /// Returns whether the only sort key is the workflow id, ascending, which is the order of that attribute's index.
-    pub fn is_ordered_by_workflow_id(&self) -> bool {
-        matches!(self.order_by.as_slice(), [sort] if sort.attribute.name == "WorkflowId" && !sort.descending)
+    /// Returns `None` if the plans would be too large.
+    fn planner(&self, index_version: u32) -> Option<plan::Planner> {
+        let words = plan::WordLookups::of(self.condition.as_ref());
+        (self.plan_bytes() <= memory::PLAN_BYTES_MAX).then_some(plan::Planner { words, index_version })
     }
 
     /// Returns whether the matches can be counted without a scan, from the stored counters. Those count executions by

@@ -35,7 +35,7 @@ impl Filter {
     /// Estimates the memory, in bytes, of the index lookups in the filter's plans.
     pub(super) fn plan_bytes(&self) -> usize {
         let Some(condition) = &self.condition else { return 0 };
-        let words = WordLookups::of(condition);
+        let words = WordLookups::of(Some(condition));
         sum(condition, &|name, check| {
             let (lookups, text) = match check {
                 Check::Matches(query) => (query.token_count() * words.per_word(), query.source().len() * words.letters),
@@ -43,8 +43,8 @@ impl Filter {
                 _ => (1, test_bytes(name, check)),
             };
             // Name and value are each held three times: in the plan and in both bounds of a key range.
-            // `RootWorkflowId` is looked up in two indexes.
-            let indexes = if name == "RootWorkflowId" { 2 } else { 1 };
+            // A root is looked up in two indexes.
+            let indexes = if matches!(name, "RootWorkflowId" | "RootRunId") { 2 } else { 1 };
             indexes * (lookups * (LOOKUP_BYTES + 3 * name.len()) + 3 * text)
         })
     }
@@ -92,7 +92,7 @@ mod tests {
         let words: Vec<String> = (0..1_000).map(|number| format!("{}{number}", "i".repeat(24))).collect();
         for query in [format!("T = '{}'", words.join(" ")), format!("T = '{}'", words.join("' OR T = '"))] {
             let filter = parse("T", Kind::Text, &query);
-            let lookups = filter.plans().concat().len();
+            let lookups = filter.plans(0).concat().len();
             assert!((1_000..=16_000).contains(&lookups), "{lookups}");
             assert!(filter.search_bytes() >= lookups * LOOKUP_BYTES && filter.bytes() >= 1_000 * WORD_BYTES);
             assert!(parsing_bytes(&query) >= filter.bytes());
@@ -104,7 +104,7 @@ mod tests {
         let values: Vec<String> = (0..50_000).map(|number| format!("'{number:036}'")).collect();
         for (name, has_plan) in [("Customer".to_owned(), true), ("n".repeat(900), false)] {
             let filter = parse(&name, Kind::Keyword, &format!("{name} IN ({})", values.join(",")));
-            assert_eq!(!filter.plans().is_empty(), has_plan);
+            assert_eq!(!filter.plans(0).is_empty(), has_plan);
         }
     }
 }

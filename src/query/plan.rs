@@ -4,29 +4,35 @@
 //! | attribute | rows scanned |
 //! | --- | --- |
 //! | RunId | the visibility record itself |
-//! | WorkflowId, WorkflowType, ParentWorkflowId, RootWorkflowId | by value, prefix or range |
-//! | ExecutionStatus | the index of each closed status; all open runs for Running and Paused |
-//! | CloseTime, or StartTime with a lower bound | all runs, from the latest back to that time |
-//! | other search attributes | by value, word (for Text), range or presence |
+//! | ExecutionStatus, also negated | the index of each status that can match; all open runs for Running |
+//! | StartTime | open runs, and those of each closed status, by start time |
+//! | CloseTime | closed runs, by close time |
+//! | ExecutionTime, RootWorkflowId, RootRunId | its index, and that of the attribute which it usually equals |
+//! | any other | by value, word (for Text), range or presence |
 //!
-//! An AND yields the plans of all its operands. An OR yields one plan, the union of the first plan of each operand.
-//! A NOT yields none.
-//!
-//! For `ORDER BY StartTime`, open runs and the runs of each closed status are scanned separately, each in that order.
+//! An AND yields the plans of all its operands, the most promising first. An OR yields one plan, the union of the first
+//! plan of each operand. A NOT yields one only if it rules out a status.
 
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 
-use super::attribute::Attribute;
-use super::evaluate::passes;
+use super::attribute::{Attribute, SYSTEM, WAITING_FOR};
+use super::bounds::{ALL_TIMES, CLOSED_STATUSES, OPEN_STATUSES, SET_AT_CLOSE, Times, passing_times, statuses_of};
 use super::resolve::{Check, Condition, Order};
-use super::time::saturate;
-use super::value::{self, Value};
+use super::value::Value;
+
+/// The version of the index rows that this binary writes. A cluster whose runs may lack some of them has a lower
+/// version, until it has built them.
+///
+/// Version 1 adds the attributes in `index_version_of`, the status Paused, and [`Probe::Several`].
+pub const INDEX_VERSION: u32 = 1;
 
 /// One range of visibility rows to scan.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Access {
     /// The record of the run with this id.
     Run(String),
+    /// The records of all runs, by run id.
+    Runs,
     /// Rows of one attribute's index.
     Index {
         /// The attribute's canonical name.
@@ -34,29 +40,30 @@ pub enum Access {
         /// The values to look up.
         probe: Probe,
     },
-    /// Open runs, from the most recently started back to `start_from`.
-    Open {
-        /// Earliest start time, in Unix nanoseconds.
-        start_from: i64,
-    },
-    /// Runs that closed within a time range.
-    Closed {
-        /// Earliest close time, in Unix nanoseconds, inclusive.
-        from: i64,
-        /// Latest close time, in Unix nanoseconds, inclusive.
-        to: i64,
-    },
-    /// Runs in one state that started within a time range, ordered by start time.
-    Started {
-        /// A closed status, or `None` for open runs.
-        status: Option<Status>,
-        /// Earliest start time, in Unix nanoseconds, inclusive.
-        from: i64,
-        /// Latest start time, in Unix nanoseconds, inclusive.
-        to: i64,
-        /// Whether the most recently started run comes first.
-        descending: bool,
-    },
+    /// Runs that closed within these times.
+    Closed(Times),
+    /// Runs that started within these times, and have this closed status, or are open if it is `None`.
+    Started(Option<Status>, Times),
+}
+
+impl Access {
+    /// The plan that scans all runs.
+    pub const ALL: [Self; 2] = [Self::Started(None, ALL_TIMES), Self::Closed(ALL_TIMES)];
+
+    /// Returns a guess at how many runs it finds, as a rank.
+    fn breadth(&self) -> u8 {
+        match self {
+            Self::Run(_) => 0,
+            Self::Index { name, probe: Probe::Is(_) | Probe::Word(_) } => match name.as_str() {
+                "WorkflowId" | "ParentWorkflowId" | "ParentRunId" | "RootWorkflowId" | "RootRunId" => 1,
+                "WorkflowType" | "TaskQueue" => 3,
+                "ExecutionStatus" => 5,
+                _ => 2,
+            },
+            Self::Index { .. } => 4,
+            Self::Runs | Self::Closed(_) | Self::Started(..) => 5,
+        }
+    }
 }
 
 /// A lookup in one attribute's index.
@@ -79,6 +86,8 @@ pub enum Probe {
     Between(Kind, Option<Value>, Option<Value>),
     /// Any value.
     Present,
+    /// The runs that have several values, although the attribute's type is not a list.
+    Several,
 }
 
 /// The lookup budget for each word of a Text comparison. The more words a query has, the fewer lookups each one gets.
@@ -89,10 +98,11 @@ pub(super) struct WordLookups {
 }
 
 impl WordLookups {
-    pub fn of(condition: &Condition) -> Self {
+    pub fn of(condition: Option<&Condition>) -> Self {
         const LETTERS_TOTAL: usize = 4_096;
         let count = |_: &str, check: &Check| if let Check::Matches(query) = check { query.token_count() } else { 0 };
-        Self { letters: (LETTERS_TOTAL / super::memory::sum(condition, &count).max(1)).clamp(4, 24) }
+        let words = condition.map_or(0, |condition| super::memory::sum(condition, &count));
+        Self { letters: (LETTERS_TOTAL / words.max(1)).clamp(4, 24) }
     }
 
     /// Returns the maximum number of lookups for one word.
@@ -101,118 +111,162 @@ impl WordLookups {
     }
 }
 
-/// Returns the alternative plans for `condition`. Each plan is a union of index ranges that contains every match.
-pub(super) fn plans(condition: &Condition, words: WordLookups) -> Vec<Vec<Access>> {
-    let plans = |part| plans(part, words);
-    match condition {
-        Condition::And(all) => all.iter().flat_map(plans).collect(),
-        Condition::Or(any) => {
-            let parts: Option<Vec<Vec<Access>>> = any.iter().map(|part| plans(part).into_iter().next()).collect();
-            parts.map(|parts| parts.into_iter().flatten().collect()).into_iter().collect()
+/// Finds plans, each a union of index ranges that contains every match.
+pub(super) struct Planner {
+    pub words: WordLookups,
+    /// The version up to which the indexes are complete.
+    pub index_version: u32,
+}
+
+impl Planner {
+    /// Returns the alternative plans for `condition`.
+    pub fn plans(&self, condition: &Condition) -> Vec<Vec<Access>> {
+        match condition {
+            Condition::And(all) => {
+                let others = all.iter().filter(|part| !part.mentions_only(&["ExecutionStatus"]));
+                let mut plans: Vec<_> = others.flat_map(|part| self.plans(part)).collect();
+                let by_status = self.by_status(condition).filter(|plan| !plans.contains(plan));
+                plans.extend(by_status);
+                plans.sort_by_cached_key(|plan| plan.iter().map(Access::breadth).max());
+                plans
+            }
+            Condition::Or(any) => {
+                let parts: Option<Vec<_>> = any.iter().map(|part| self.plans(part).into_iter().next()).collect();
+                parts.map(|parts| parts.into_iter().flatten().collect()).into_iter().collect()
+            }
+            Condition::Test(attribute, Check::Matches(query)) => {
+                let access = |probe| Access::Index { name: attribute.name.clone(), probe };
+                vec![query.probes(self.words.letters).into_iter().map(access).collect()]
+            }
+            Condition::Test(attribute, check) if attribute.name != "ExecutionStatus" => {
+                self.test(attribute, check).into_iter().collect()
+            }
+            Condition::Not(_) | Condition::Test(..) => self.by_status(condition).into_iter().collect(),
         }
-        Condition::Not(_) => Vec::new(),
-        Condition::Test(attribute, Check::Matches(query)) => {
-            let access = |probe| Access::Index { name: attribute.name.clone(), probe };
-            vec![query.probes(words.letters).into_iter().map(access).collect()]
+    }
+
+    /// Returns a plan for the order of `attribute`. See [`Filter::plan_in_order`](super::Filter::plan_in_order).
+    pub fn in_order(&self, condition: Option<&Condition>, attribute: &Attribute) -> Option<Vec<Access>> {
+        let name = attribute.name.as_str();
+        let is_system = SYSTEM.iter().any(|(known, _)| *known == name);
+        match name {
+            "CloseTime" | WAITING_FOR => return None,
+            "StartTime" => return Some(by_start(ALL_TIMES)),
+            "ExecutionStatus" if self.index_version < 1 => return None,
+            "ExecutionStatus" => return Some(statuses_of(condition).into_iter().map(of_status).collect()),
+            _ => {}
         }
-        Condition::Test(attribute, check) => test(attribute, check).into_iter().collect(),
+        // A run sorts by its first value, which need not be the one that passes the check.
+        let may_narrow = is_system || (attribute.kind != Kind::KeywordList && self.index_version >= 1);
+        let check = condition.and_then(|condition| required_check(condition, name));
+        let narrowing = check.filter(|check| may_narrow && **check != Check::Present);
+        if let Some(mut plan) = narrowing.and_then(|check| self.test(attribute, check)) {
+            plan.extend((!is_system).then(|| Access::Index { name: name.to_owned(), probe: Probe::Several }));
+            return Some(plan);
+        }
+        let mut plan = self.test(attribute, &Check::Present)?;
+        for access in &mut plan {
+            if let Access::Index { probe, .. } = access {
+                *probe = Probe::Between(attribute.kind, None, None);
+            }
+        }
+        let is_always_set = ["WorkflowId", "RunId", "WorkflowType", "ExecutionTime", "RootWorkflowId", "RootRunId"];
+        let has_queue = name == "TaskQueue" && condition.is_some_and(Condition::excludes_divisions);
+        if check.is_none() && !is_always_set.contains(&name) && !has_queue {
+            plan.extend(Access::ALL.into_iter().take(if SET_AT_CLOSE.contains(&name) { 1 } else { 2 }));
+        }
+        Some(plan)
+    }
+
+    /// Returns the plan that scans the statuses which can match, unless all of them can.
+    fn by_status(&self, condition: &Condition) -> Option<Vec<Access>> {
+        let statuses = statuses_of(Some(condition));
+        let (open, closed): (Vec<Status>, Vec<Status>) = statuses.iter().partition(|it| OPEN_STATUSES.contains(it));
+        let mut plan = match open.as_slice() {
+            [] => Vec::new(),
+            [Status::Paused] if self.index_version >= 1 => vec![of_status(Status::Paused)],
+            _ => vec![Access::Started(None, ALL_TIMES)],
+        };
+        if closed == CLOSED_STATUSES {
+            plan.push(Access::Closed(ALL_TIMES));
+        } else {
+            plan.extend(closed.into_iter().map(of_status));
+        }
+        (plan != Access::ALL).then_some(plan)
+    }
+
+    fn test(&self, attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
+        let own = || {
+            let probes = attribute.probes(check, self.index_version)?;
+            Some(probes.into_iter().map(|probe| Access::Index { name: attribute.name.clone(), probe }).collect())
+        };
+        // The attribute's own index has only the runs in which it differs from the other.
+        let with = |other: &str| {
+            let other = Attribute { name: other.to_owned(), kind: attribute.kind };
+            Some([own()?, self.test(&other, check)?].concat())
+        };
+        match attribute.name.as_str() {
+            "RunId" if *check == Check::Present => Some(vec![Access::Runs]),
+            "RunId" => Some(texts(check)?.into_iter().map(Access::Run).collect()),
+            "StartTime" => Some(by_start(passing_times(check)?)),
+            "CloseTime" => Some(vec![Access::Closed(passing_times(check)?)]),
+            "ExecutionTime" => with("StartTime"),
+            "RootWorkflowId" => with("WorkflowId"),
+            "RootRunId" => with("RunId"),
+            _ => own(),
+        }
+    }
+}
+
+impl Attribute {
+    /// Returns the lookups in the attribute's own index that find all of its values which pass `check`. Returns `None`
+    /// if there are none, or if that index is newer than `index_version`.
+    pub fn probes(&self, check: &Check, index_version: u32) -> Option<Vec<Probe>> {
+        index_version_of(&self.name).filter(|needed| *needed <= index_version).and_then(|_| probes(self.kind, check))
+    }
+}
+
+/// Returns the version that added the attribute's own index, or `None` if it has none.
+fn index_version_of(name: &str) -> Option<u32> {
+    match name {
+        "RunId" | "StartTime" | "CloseTime" | "ExecutionStatus" => None,
+        "TaskQueue" | "ExecutionTime" | "ParentRunId" | "RootRunId" | "TemporalPriorityKey" => Some(1),
+        "HistoryLength" | "ExecutionDuration" | "StateTransitionCount" | "HistorySizeBytes" => Some(1),
+        _ => Some(0),
     }
 }
 
 /// Appends the lookups of all tests of the attribute `name`.
-pub(super) fn probes_of(condition: &Condition, name: &str, probes: &mut Vec<Probe>) {
+pub(super) fn probes_of(condition: &Condition, name: &str, found: &mut Vec<Probe>) {
     match condition {
-        Condition::And(parts) | Condition::Or(parts) => parts.iter().for_each(|part| probes_of(part, name, probes)),
-        Condition::Not(inner) => probes_of(inner, name, probes),
+        Condition::And(parts) | Condition::Or(parts) => parts.iter().for_each(|part| probes_of(part, name, found)),
+        Condition::Not(inner) => probes_of(inner, name, found),
         Condition::Test(attribute, check) if attribute.name == name => {
-            for access in index_lookups(attribute, check).unwrap_or_default() {
-                if let Access::Index { probe, .. } = access {
-                    probes.push(probe);
-                }
-            }
+            found.extend(probes(attribute.kind, check).unwrap_or_default());
         }
         Condition::Test(..) => {}
     }
 }
 
-/// Returns a plan with one range, ordered by start time, for each state that can match.
-pub(super) fn by_start(condition: Option<&Condition>, descending: bool) -> Vec<Access> {
-    let (from, to) = condition.map_or((i64::MIN, i64::MAX), start_time_range);
-    let states =
-        STATES.into_iter().filter(|state| condition.is_none_or(|condition| can_match_state(condition, *state)));
-    states.map(|status| Access::Started { status, from, to, descending }).collect()
+fn by_start(times: Times) -> Vec<Access> {
+    [None].into_iter().chain(CLOSED_STATUSES.map(Some)).map(|status| Access::Started(status, times)).collect()
 }
 
-/// Returns a plan that scans all runs in order of workflow id.
-pub(super) fn by_workflow_id() -> Vec<Access> {
-    vec![Access::Index { name: "WorkflowId".into(), probe: Probe::Between(Kind::Keyword, None, None) }]
-}
-
-/// The states that runs are indexed by: open (`None`), or one of the closed statuses.
-const STATES: [Option<Status>; 7] = [
-    None,
-    Some(Status::Completed),
-    Some(Status::Failed),
-    Some(Status::Canceled),
-    Some(Status::Terminated),
-    Some(Status::ContinuedAsNew),
-    Some(Status::TimedOut),
-];
-
-/// Returns `false` if the condition's tests of `ExecutionStatus` rule out every run in `state`.
-fn can_match_state(condition: &Condition, state: Option<Status>) -> bool {
-    let named = |attribute: &Attribute, check: &Check| {
-        (attribute.name == "ExecutionStatus").then(|| passing_statuses(check).any(|status| closed(status) == state))
-    };
-    match condition {
-        Condition::And(all) => all.iter().all(|part| can_match_state(part, state)),
-        Condition::Or(any) => any.iter().any(|part| can_match_state(part, state)),
-        Condition::Not(inner) => match &**inner {
-            // Open runs are never ruled out: `!= 'Running'` still matches paused ones.
-            Condition::Test(attribute, check) => state.is_none() || named(attribute, check) != Some(true),
-            _ => true,
-        },
-        Condition::Test(attribute, check) => named(attribute, check) != Some(false),
+fn of_status(status: Status) -> Access {
+    match status {
+        Status::Running => Access::Started(None, ALL_TIMES),
+        status => Access::Index { name: "ExecutionStatus".into(), probe: Probe::Is(Value::Status(status)) },
     }
 }
 
-/// Returns an inclusive range, in Unix nanoseconds, that contains the start time of every match.
-fn start_time_range(condition: &Condition) -> (i64, i64) {
+/// Returns a check of the attribute `name` that every match passes. It prefers one that limits the values.
+fn required_check<'a>(condition: &'a Condition, name: &str) -> Option<&'a Check> {
     match condition {
-        Condition::And(all) => all
-            .iter()
-            .map(start_time_range)
-            .fold((i64::MIN, i64::MAX), |(from, to), (later, earlier)| (from.max(later), to.min(earlier))),
-        Condition::Test(attribute, check) if attribute.name == "StartTime" => {
-            time_range(check).unwrap_or((i64::MIN, i64::MAX))
+        Condition::And(all) => {
+            all.iter().filter_map(|part| required_check(part, name)).min_by_key(|check| **check == Check::Present)
         }
-        Condition::Or(_) | Condition::Not(_) | Condition::Test(..) => (i64::MIN, i64::MAX),
-    }
-}
-
-fn test(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
-    let name = attribute.name.as_str();
-    match name {
-        "RunId" => texts(check)?.into_iter().map(|text| Some(Access::Run(text))).collect(),
-        "RootWorkflowId" => {
-            // A run that is its own root is indexed only under its workflow id.
-            let builtin = Attribute { name: "WorkflowId".into(), kind: Kind::Keyword };
-            Some([index_lookups(attribute, check)?, index_lookups(&builtin, check)?].concat())
-        }
-        "WorkflowId" | "WorkflowType" | "ParentWorkflowId" => index_lookups(attribute, check),
-        "ExecutionStatus" => Some(statuses(check)),
-        "CloseTime" => {
-            let (from, to) = time_range(check)?;
-            Some(vec![Access::Closed { from, to }])
-        }
-        // A run that started after `from` is either still open, or it closed after `from`.
-        "StartTime" => {
-            let (from, _) = time_range(check).filter(|(from, _)| *from != i64::MIN)?;
-            Some(vec![Access::Open { start_from: from }, Access::Closed { from, to: i64::MAX }])
-        }
-        "ExecutionTime" | "TaskQueue" | "ParentRunId" | "RootRunId" | "TemporalPriorityKey" => None,
-        "HistoryLength" | "ExecutionDuration" | "StateTransitionCount" | "HistorySizeBytes" => None,
-        _ => index_lookups(attribute, check),
+        Condition::Test(attribute, check) if attribute.name == name => Some(check),
+        Condition::Or(_) | Condition::Not(_) | Condition::Test(..) => None,
     }
 }
 
@@ -228,58 +282,15 @@ fn texts(check: &Check) -> Option<Vec<String>> {
     }
 }
 
-fn statuses(check: &Check) -> Vec<Access> {
-    let access = |status| match status {
-        None => Access::Open { start_from: i64::MIN },
-        Some(status) => Access::Index { name: "ExecutionStatus".into(), probe: Probe::Is(Value::Status(status)) },
-    };
-    STATES
-        .into_iter()
-        .filter(|state| passing_statuses(check).any(|status| closed(status) == *state))
-        .map(access)
-        .collect()
-}
-
-/// Returns the statuses that pass `check`.
-fn passing_statuses(check: &Check) -> impl Iterator<Item = Status> {
-    value::statuses().filter(move |status| passes(&Value::Status(*status), check))
-}
-
-/// Returns the status if it is a closed one, or `None` for the status of an open run.
-fn closed(status: Status) -> Option<Status> {
-    match status {
-        Status::Unspecified | Status::Running | Status::Paused => None,
-        status => Some(status),
-    }
-}
-
-/// Returns an inclusive range that contains every time that passes `check`.
-fn time_range(check: &Check) -> Option<(i64, i64)> {
-    let time = |value: &Value| match value {
-        Value::Time(nanos) => Some(saturate(*nanos)),
-        _ => None,
-    };
-    Some(match check {
-        Check::Equal(value) => (time(value)?, time(value)?),
-        Check::Order(Order::Less | Order::LessEqual, value) => (i64::MIN, time(value)?),
-        Check::Order(Order::Greater | Order::GreaterEqual, value) => (time(value)?, i64::MAX),
-        Check::Between(from, to) => (time(from)?, time(to)?),
-        Check::Present => (i64::MIN, i64::MAX),
-        Check::Matches(_) | Check::In(_) | Check::StartsWith(_) => return None,
-    })
-}
-
-fn index_lookups(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
-    let access = |probe| Access::Index { name: attribute.name.clone(), probe };
-    let kind = attribute.kind;
+fn probes(kind: Kind, check: &Check) -> Option<Vec<Probe>> {
     let between = |from: Option<&Value>, to: Option<&Value>| {
         // The index is unusable if either bound has no stored form.
         let known = |end: Option<&Value>| end.map_or(Some(None), |value| stored_form(kind, value).map(Some));
-        Some(vec![access(range(kind, known(from)?, known(to)?))])
+        Some(vec![range(kind, known(from)?, known(to)?)])
     };
     let equal = |value: &Value| match stored_form(kind, value)? {
-        zero @ Value::Double(0.0) => Some(access(range(kind, Some(zero.clone()), Some(zero)))),
-        value => Some(access(Probe::Is(value))),
+        zero @ Value::Double(0.0) => Some(range(kind, Some(zero.clone()), Some(zero))),
+        value => Some(Probe::Is(value)),
     };
     match check {
         Check::Matches(_) => None,
@@ -288,9 +299,9 @@ fn index_lookups(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
         Check::Order(Order::Less | Order::LessEqual, value) => between(None, Some(value)),
         Check::Order(Order::Greater | Order::GreaterEqual, value) => between(Some(value), None),
         Check::Between(from, to) => between(Some(from), Some(to)),
-        Check::StartsWith(prefix) => Some(vec![access(Probe::StartsWith(prefix.clone()))]),
+        Check::StartsWith(prefix) => Some(vec![Probe::StartsWith(prefix.clone())]),
         // A Text value without words has no index rows.
-        Check::Present => (kind != Kind::Text).then(|| vec![access(Probe::Present)]),
+        Check::Present => (kind != Kind::Text).then(|| vec![Probe::Present]),
     }
 }
 

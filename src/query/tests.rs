@@ -410,32 +410,30 @@ fn parses_group_by_status() {
     assert!(filter.group_by.is_some() && filter.matches(&execution()));
 }
 
+fn is(name: &str, value: &str) -> Access {
+    Access::Index { name: name.into(), probe: Probe::Is(Value::Text(value.into())) }
+}
+
 #[test]
 fn every_plan_covers_all_matches() {
-    let plans = |query: &str| parse(query).expect(query).plans();
-    let is = |name: &str, value: Value| Access::Index { name: name.into(), probe: Probe::Is(value) };
-    let text = |text: &str| Value::Text(text.to_owned());
+    let plans = |query: &str| parse(query).expect(query).plans(INDEX_VERSION);
     assert_eq!(
         plans(
             "WorkflowId IN ('a', 'b') AND (ExecutionStatus = 'Running' AND RunId = 'r') AND WorkflowType != 'x' \
              AND (WorkflowType = 'y' OR CustomerId = 'z') AND NOT WorkflowType = 'w' AND TaskQueue = 'q'"
         ),
         [
-            vec![is("WorkflowId", text("a")), is("WorkflowId", text("b"))],
-            vec![Access::Open { start_from: i64::MIN }],
             vec![Access::Run("r".into())],
-            vec![is("WorkflowType", text("y")), is("CustomerId", text("z"))],
+            vec![is("WorkflowId", "a"), is("WorkflowId", "b")],
+            vec![is("WorkflowType", "y"), is("CustomerId", "z")],
+            vec![is("TaskQueue", "q")],
+            vec![Access::Started(None, ALL_TIMES)],
         ]
     );
-    assert!(plans("WorkflowId = 'a' OR TaskQueue = 'q'").is_empty());
-    assert_eq!(
-        plans("StartTime >= 5 AND CloseTime < 9 AND StartTime < 7"),
-        [
-            vec![Access::Open { start_from: 5 }, Access::Closed { from: 5, to: i64::MAX }],
-            vec![Access::Closed { from: i64::MIN, to: 9 }],
-        ]
-    );
-    assert_eq!(plans("RootWorkflowId = 'a'"), [[is("RootWorkflowId", text("a")), is("WorkflowId", text("a"))]]);
+    assert!(plans("WorkflowId = 'a' OR TaskQueue != 'q'").is_empty());
+    assert_eq!(plans("CloseTime < 9")[0], [Access::Closed((i64::MIN, 9))]);
+    assert_eq!(plans("RootWorkflowId = 'a'"), [[is("RootWorkflowId", "a"), is("WorkflowId", "a")]]);
+    assert_eq!(plans("RootRunId = 'a'"), [[is("RootRunId", "a"), Access::Run("a".into())]]);
     let amount = |from, to| vec![Access::Index { name: "Amount".into(), probe: Probe::Between(Kind::Int, from, to) }];
     assert_eq!(plans("Amount > 3"), [amount(Some(Value::Int(3)), None)]);
     assert_eq!(plans("Amount BETWEEN 1 AND 2"), [amount(Some(Value::Int(1)), Some(Value::Int(2)))]);
@@ -443,23 +441,24 @@ fn every_plan_covers_all_matches() {
 }
 
 #[test]
-fn start_time_order_scans_only_statuses_that_can_match() {
-    let statuses = |query: &str| -> Vec<Option<Status>> {
-        let filter = parse(&format!("{query} ORDER BY StartTime DESC")).expect(query);
-        let status = |access| match access {
-            Access::Started { status, from: 3, to: i64::MAX, descending: true } => status,
-            other => panic!("{other:?}"),
-        };
-        filter.plan_in_order().expect("an order of start times").into_iter().map(status).collect()
-    };
-    let (completed, failed) = (Some(Status::Completed), Some(Status::Failed));
-    assert_eq!(statuses("StartTime >= 3").len(), 7);
-    assert_eq!(statuses("StartTime >= 3 AND ExecutionStatus = 'Completed'"), [completed]);
-    assert_eq!(statuses("StartTime >= 3 AND ExecutionStatus IN ('Failed', 'Paused')"), [None, failed]);
-    assert_eq!(statuses("StartTime >= 3 AND (ExecutionStatus = 'Failed' OR TaskQueue = 'q')").len(), 7);
-    assert_eq!(statuses("StartTime >= 3 AND ExecutionStatus != 'Running'").len(), 7, "some may be paused");
-    assert_eq!(statuses("StartTime >= 3 AND ExecutionStatus NOT IN ('Completed', 'Failed')").len(), 5);
-    assert_eq!(parse("ORDER BY StartTime, CloseTime").expect("valid").plan_in_order(), None);
+fn an_incomplete_index_is_in_no_plan() {
+    let filter = parse("TaskQueue = 'q' AND ExecutionStatus = 'Paused' ORDER BY HistoryLength").expect("valid");
+    assert_eq!((filter.plans(0), filter.plan_in_order(0)), (vec![vec![Access::Started(None, ALL_TIMES)]], None));
+}
+
+#[test]
+fn bounds_have_only_the_statuses_and_times_that_can_match() {
+    let bounds = |query: &str| Bounds::of(parse(query).expect(query).condition.as_ref());
+    let statuses = |query: &str| bounds(query).statuses;
+    assert_eq!(statuses("StartTime >= 3").len(), 8);
+    assert_eq!(statuses("ExecutionStatus = 'Completed'"), [Status::Completed]);
+    assert_eq!(statuses("ExecutionStatus IN ('Failed', 'Paused')"), [Status::Paused, Status::Failed]);
+    assert_eq!(statuses("ExecutionStatus = 'Failed' OR TaskQueue = 'q'").len(), 8);
+    assert_eq!(statuses("ExecutionStatus != 'Running'")[0], Status::Paused);
+    assert_eq!(statuses("NOT (ExecutionStatus IN ('Completed', 'Failed') OR TaskQueue = 'q')").len(), 6);
+    assert_eq!(statuses("CloseTime IS NULL"), OPEN_STATUSES);
+    let Bounds { statuses, start, close } = bounds("StartTime >= 5 AND CloseTime < 9 AND StartTime < 7");
+    assert_eq!((statuses.as_slice(), start, close), (&CLOSED_STATUSES[..], (5, 7), (5, 9)));
 }
 
 #[test]

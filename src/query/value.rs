@@ -181,6 +181,20 @@ fn type_name(literal: &Literal) -> &'static str {
     }
 }
 
+/// Returns the type that a search attribute's payload names in its metadata.
+pub fn declared_type(payload: &Payload) -> Option<Kind> {
+    match &**payload.metadata.get("type")? {
+        b"Text" => Some(Kind::Text),
+        b"Keyword" => Some(Kind::Keyword),
+        b"KeywordList" => Some(Kind::KeywordList),
+        b"Int" => Some(Kind::Int),
+        b"Double" => Some(Kind::Double),
+        b"Bool" => Some(Kind::Bool),
+        b"Datetime" => Some(Kind::Datetime),
+        _ => None,
+    }
+}
+
 /// Decodes a search attribute's payload into its values. Nulls and values that are not of type `kind` are skipped.
 pub fn decode_payload(payload: &Payload, kind: Kind) -> Vec<Value> {
     match bristlecone_base::proto_json::parse(&payload.data) {

@@ -32,6 +32,7 @@ mod health;
 mod http_port;
 mod isolation;
 mod large_runs;
+mod large_stores;
 mod listeners;
 mod long_polls;
 mod memory;

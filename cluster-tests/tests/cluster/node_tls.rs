@@ -44,7 +44,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
     let answer = answer.await;
     assert_eq!(
         answer,
-        Hello { protocol: 2, refused: answer.refused.clone(), refusal: answer.refusal, ..Hello::default() }
+        Hello { protocol: 3, refused: answer.refused.clone(), refusal: answer.refusal, ..Hello::default() }
     );
     let (stream, given) = until("a verdict", RECOVERY_TIMEOUT, || intruder::dial(&address, ANONYMOUS, None)).await;
     let shown = stream.get_ref().1.peer_certificates().expect("a certificate")[0].to_vec();

@@ -1,10 +1,13 @@
-//! `bristlecone visibility` detects and repairs an inconsistent visibility index.
+//! `bristlecone visibility` detects and repairs an inconsistent visibility index, and a job builds new indexes.
 
 use std::ops::ControlFlow;
 
-use bristlecone_cluster_tests::Cluster;
+use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_storage::state::keys::{Attribute, Key};
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::{Message, record};
+use bristlecone_storage::state::keys::{Attribute, Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
 use bristlecone_tier::tier;
 
@@ -43,6 +46,69 @@ async fn index_is_verified_and_rebuilt() {
         usize::try_from(RUNS).expect("the count fits")
     );
     assert_eq!(api.count("WorkflowType = 'Listed'").await.expect("counted"), RUNS);
+}
+
+#[tier(ci)]
+async fn new_indexes_are_built_in_the_background_and_used_only_when_complete() {
+    const RUNS: usize = 60;
+    let mut cluster = Cluster::start("new-indexes", 1).await;
+    let api = Api::new(&cluster.addresses());
+    for number in 0..RUNS {
+        let queue = if number % 3 == 0 { "reports" } else { "main" };
+        api.start(&format!("w-{number}"), "Listed", queue, &number, "once").await.expect("started");
+    }
+    // The hold keeps the job from finishing before the searches.
+    assert_success(&cluster.cli(1, &["hold"]));
+    assert!(cluster.node(1).stop().await.success());
+    assert_eq!(remove_task_queue_index(&cluster.node(1).data_dir().join("state")), RUNS);
+    cluster.node(1).start().expect("spawn the server");
+    let assert_searches = async |cluster: &Cluster| {
+        let api = Api::new(&cluster.addresses());
+        assert_eq!(api.count("TaskQueue = 'reports'").await.ok(), i64::try_from(RUNS / 3).ok());
+        assert_eq!(api.list("TaskQueue = 'reports'").await.expect("listed").len(), RUNS / 3);
+        assert_eq!(api.list("ORDER BY TaskQueue DESC").await.expect("listed").len(), RUNS);
+        assert_success(&cluster.command(1, "visibility", &["verify"]));
+    };
+    let wait_for_version = async |cluster: &Cluster, version: u32| {
+        until("the version of the indexes", RECOVERY_TIMEOUT, || async {
+            let status = cluster.status().await?;
+            ensure!(status.nodes.values().all(|reply| reply.node.as_ref().is_some_and(|node| node.ready)));
+            ensure!(status.cluster.is_some_and(|cluster| cluster.index_version == version));
+            Ok(())
+        })
+        .await;
+    };
+    wait_for_version(&cluster, 0).await;
+    assert_searches(&cluster).await;
+
+    assert_success(&cluster.cli(1, &["resume"]));
+    cluster.split(2).await;
+    assert_searches(&cluster).await;
+    wait_for_version(&cluster, 1).await;
+    assert_searches(&cluster).await;
+}
+
+/// Makes a stopped node's store look like one from before the index of task queues. Returns the number of its rows.
+fn remove_task_queue_index(state: &std::path::Path) -> usize {
+    let store = RocksStore::open(state, RocksOptions::small()).expect("the node is stopped");
+    let (mut batch, mut rows) = (BatchBuilder::new(), 0);
+    let scanned = store.scan(&KeyRange::all(), Direction::Forward, &mut |key, value| {
+        match Key::parse(key) {
+            Ok((_, Key::Index { attribute: Attribute::TaskQueue, .. })) => {
+                batch.single_delete(key);
+                rows += 1;
+            }
+            Ok((META_SLOT, Key::Cluster)) => {
+                let cluster = record::Cluster::decode(value).expect("a cluster record");
+                batch.put(key, &record::Cluster { index_version: 0, ..cluster }.encode_to_vec());
+            }
+            _ => {}
+        }
+        ControlFlow::Continue(())
+    });
+    scanned.expect("scan the store");
+    store.write(&[batch.finish().expect("small")]).and_then(|()| store.flush()).expect("written");
+    rows
 }
 
 struct Lost {

@@ -34,6 +34,7 @@ impl Run {
             staging_dir: "/data/snapshots".into(),
             flush_interval: Duration::from_secs(4),
             keep_log_bytes: 1,
+            keep_log_per_stored_byte: 0,
             ..RaftConfig::default()
         };
         let cluster = Cluster::with_config(seed, 3, config).await;

@@ -80,6 +80,7 @@ async fn entries_are_kept_for_a_backup_until_it_lets_them_go() {
     let config = RaftConfig {
         staging_dir: "/data/snapshots".into(),
         keep_log_bytes: 1,
+        keep_log_per_stored_byte: 0,
         flush_interval,
         ..RaftConfig::default()
     };

@@ -117,7 +117,7 @@ proptest! {
     ) {
         let entries: Vec<Entry> = envelopes.iter().zip(1..).map(|(envelope, index)| entry(envelope, index)).collect();
         let vote = record::Vote { term: 7, node_id: 2, committed: true };
-        let head = AppendHead { vote: Some(vote), previous: None, committed: Some(record::LogId::default()) };
+        let head = AppendHead { vote: Some(vote), committed: Some(record::LogId::default()), ..AppendHead::default() };
         let bytes = frame::append_request(3, &head, &entries);
         let Ok(request) = frame::decode_request(mutate(&bytes, &changes)) else { return Ok(()) };
         let decoded = frame::decode_append(request.body);

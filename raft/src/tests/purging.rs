@@ -12,6 +12,7 @@ fn config() -> RaftConfig {
     RaftConfig {
         staging_dir: "/data/snapshots".into(),
         keep_log_bytes: 1,
+        keep_log_per_stored_byte: 0,
         flush_interval: Duration::from_secs(2),
         ..RaftConfig::default()
     }
@@ -81,6 +82,42 @@ async fn a_short_absence_needs_no_snapshot() {
     cluster.converge(1).await;
     assert_eq!(cluster.installs(), Vec::new());
     cluster.assert_healthy();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_absence_needs_a_snapshot_only_if_the_log_is_larger_than_the_rows_or_the_limit() {
+    let cases = [(100, 1 << 30, false), (50_000, 1 << 30, true), (100, 1 << 10, true)];
+    for (missed_bytes, keep_log_total_bytes, needs_snapshot) in cases {
+        let config = RaftConfig { keep_log_per_stored_byte: 2, keep_log_total_bytes, ..config() };
+        let mut cluster = Cluster::with_config(55, 3, config).await;
+        cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
+        let mut shard = cluster.lead(1).await;
+        shard.put(1, "large", &[0; 100_000]).await.expect("a decision");
+        let leader = shard.group.status().leader;
+        let away = (1..=3).find(|node| *node != leader).expect("a follower");
+        cluster.converge(1).await;
+        cluster.crash(away);
+        for _ in 0..2 {
+            for _ in 0..20 {
+                shard.put(1, "a", &vec![1; missed_bytes]).await.expect("a decision");
+                sleep(Duration::from_secs(1)).await;
+            }
+            // The next leader has never heard from the absent replica, and may have restarted.
+            let leader = shard.group.status().leader;
+            cluster.crash(leader);
+            cluster.start(leader).await;
+            shard = cluster.lead(1).await;
+        }
+        cluster.start(away).await;
+        let last = cluster.converge(1).await;
+        assert_eq!(!cluster.installs().is_empty(), needs_snapshot, "{missed_bytes}, {keep_log_total_bytes}");
+        sleep(Duration::from_secs(30)).await;
+        for node in 1..=3 {
+            let purged = cluster.log(node).state(1).purged.map_or(0, |id| id.index);
+            assert_eq!(purged, last, "node {node} keeps entries that nobody needs");
+        }
+        cluster.assert_healthy();
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -32,6 +32,7 @@ fn config() -> RaftConfig {
     RaftConfig {
         staging_dir: "/data/snapshots".into(),
         keep_log_bytes: 1,
+        keep_log_per_stored_byte: 0,
         flush_interval: Duration::from_secs(5),
         snapshot_chunk_bytes: 64 << 10,
         ..RaftConfig::default()

@@ -258,6 +258,7 @@ async fn a_snapshot_of_the_parent_releases_and_clears_the_slots_of_the_child() {
     let config = RaftConfig {
         staging_dir: "/data/snapshots".into(),
         keep_log_bytes: 1,
+        keep_log_per_stored_byte: 0,
         flush_interval: Duration::from_secs(2),
         ..RaftConfig::default()
     };

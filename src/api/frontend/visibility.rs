@@ -3,7 +3,7 @@
 //! # Contract
 //! A page token holds the sort key of the last row returned, the namespace id and a hash of the query, so it is valid
 //! only for that query. It also holds the time of `NOW()`, which is therefore the same on all pages. Every full page
-//! has a token, so the last page may be empty.
+//! has a token, so the last page may be empty. A list that runs out of time returns a short page with a token.
 
 use std::collections::BTreeMap;
 
@@ -67,19 +67,13 @@ impl Frontend {
         let after = if token.is_empty() { Bytes::new() } else { self.open_page_token(namespace, query_hash, token)? };
         let max = self.settings_of(&namespace.name).frontend.visibility_page_max.clamp(1, PAGE_ROWS_MAX);
         let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=max).contains(size)).unwrap_or(max);
-        let page = self.visibility().list(&namespace.id, filter, rows_max, after, call.work_deadline()).await?;
+        let page = self.visibility().list_in_time(&namespace.id, filter, rows_max, after, call.work_deadline()).await?;
         // As in Temporal, a full page always has a next page, which may be empty.
         let is_full = page.is_truncated || page.rows.len() >= rows_max as usize;
         let rows = page.rows;
-        let next_page_token = match rows.last() {
-            Some(last) if is_full => self.tokens().seal(&ListPageToken {
-                after: last.sort_key.clone(),
-                namespace_id: namespace.id.clone(),
-                query_hash,
-                now: filter.now,
-            }),
-            _ => Bytes::new(),
-        };
+        let after = rows.last().filter(|_| is_full).map_or(page.horizon, |last| last.sort_key.clone());
+        let token = ListPageToken { after, namespace_id: namespace.id.clone(), query_hash, now: filter.now };
+        let next_page_token = if token.after.is_empty() { Bytes::new() } else { self.tokens().seal(&token) };
         let custom = &namespace.search_attributes;
         let executions = rows.into_iter().filter_map(|row| row.visibility).map(|row| info(row, custom)).collect();
         Ok(Page { executions, next_page_token })

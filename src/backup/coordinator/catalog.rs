@@ -13,8 +13,8 @@ use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::{end_chain, full_interval, is_continuous};
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::backup::{
-    BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupPosition, GroupProgress, NumberedChunk, PointSummary,
-    Progress, SaveProgress, ShippedLog, State, Verification,
+    BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupPosition, GroupProgress, NumberedChunk, Point,
+    PointSummary, Progress, SaveProgress, ShippedLog, State, Verification,
 };
 use bristlecone_raft::FIRST_INDEX;
 use bristlecone_storage::runtime::UnixNanos;
@@ -54,6 +54,15 @@ pub(super) struct Catalog {
     current_as_of: Option<UnixNanos>,
     /// This coordinator's id in `progress.writers`, or 0.
     writer: u64,
+    checks: Checks,
+}
+
+/// The points that `check.rs` works on. They are not saved.
+#[derive(Debug, Default)]
+struct Checks {
+    stored: Option<Point>,
+    checked: Option<Point>,
+    run: Option<u64>,
 }
 
 /// A consistent cut across all groups, which becomes a restore point once its log is stored.
@@ -161,9 +170,19 @@ impl Catalog {
 
     /// Returns the run that a cut would end if it were taken now.
     pub fn run_to_end(&self, state: &State, now: UnixNanos) -> Option<u64> {
+        (self.can_end_run(state, now) && !self.run_awaits_check(state, now)).then_some(state.requested_run)
+    }
+
+    /// Returns whether a run waits for `check.rs`, so that checking its point does not delay the later ones.
+    pub fn run_awaits_check(&self, state: &State, now: UnixNanos) -> bool {
+        let is_unchecked = self.stored_point().is_some() && self.checked_for_run(state).is_none();
+        is_continuous(state) && is_unchecked && self.can_end_run(state, now)
+    }
+
+    fn can_end_run(&self, state: &State, now: UnixNanos) -> bool {
         let is_ready = self.newest_base().is_some() && !self.wants_full(state);
         let is_taken = self.cuts.iter().any(|cut| cut.run.is_some());
-        (is_ready && !is_taken && self.wants_run(state, now)).then_some(state.requested_run)
+        is_ready && !is_taken && self.wants_run(state, now)
     }
 
     /// Returns whether the next run would not use the log that the replicas keep for it.
@@ -287,6 +306,33 @@ impl Catalog {
 
 /// The results of the checks of the store.
 impl Catalog {
+    /// Returns the last point that this coordinator has stored, if new points use its base.
+    pub fn stored_point(&self) -> Option<&Point> {
+        self.checks.stored.as_ref().filter(|point| self.newest_base().is_some_and(|base| base.id == point.base_id))
+    }
+
+    /// Returns the last point whose objects have been checked.
+    pub fn checked_point(&self) -> Option<&Point> {
+        self.checks.checked.as_ref()
+    }
+
+    /// Returns that point, if all objects have been checked for the run that is to end next.
+    pub fn checked_for_run(&self, state: &State) -> Option<&Point> {
+        self.checked_point().filter(|_| self.checks.run == Some(state.requested_run))
+    }
+
+    pub fn note_stored(&mut self, point: Point) {
+        if point.ends_run {
+            (self.checks.checked, self.checks.run) = (Some(point.clone()), None);
+        }
+        self.checks.stored = Some(point);
+    }
+
+    /// Records that the objects of `point` exist. With `run`, even the old ones have just been checked.
+    pub fn note_checked(&mut self, point: Point, run: Option<u64>) {
+        (self.checks.checked, self.checks.run) = (Some(point), run.or(self.checks.run));
+    }
+
     /// Records that no new point can use a base. All its points count as damaged until they are verified.
     pub fn note_fault(&mut self, base_id: &str, reason: &str, state: &State, now: UnixNanos) {
         if let Some(base) = self.progress.base.as_ref().filter(|base| base.id == base_id) {
@@ -582,6 +628,20 @@ mod tests {
         catalog.add_cut(cut(9, 10), 0);
         assert_eq!(store(&mut catalog), [(5, "old".into()), (10, "new".into())]);
         assert_eq!(catalog.shipped(SHARD), Some(1), "the old base still needs its log");
+    }
+
+    #[test]
+    fn a_run_waits_for_a_check_of_all_objects_while_points_go_on() {
+        let (mut catalog, state) = (with_point(), State { requested_run: 1, ..continuous() });
+        let point = Point { base_id: "old".into(), ..Point::default() };
+        catalog.note_stored(point.clone());
+        catalog.note_checked(point.clone(), None);
+        assert!(catalog.run_awaits_check(&state, 0));
+        assert_eq!(catalog.run_to_end(&state, 0), None);
+        catalog.add_cut(cut(2, 5), 0);
+        assert_eq!(store(&mut catalog), [(5, "old".into())]);
+        catalog.note_checked(point, Some(1));
+        assert_eq!(catalog.run_to_end(&state, 0), Some(1));
     }
 
     /// Returns the positions of the shard and its child after a split.

@@ -1,7 +1,5 @@
 //! Has the log stored up to the cuts, and then stores each cut as a restore point.
 
-use std::time::Duration;
-
 use bristlecone_engine::metadata::group_name;
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{BaseProgress, GroupPosition, Point, Reply, ShipLog, ShippedLog, call};
@@ -16,22 +14,11 @@ use super::{Attempt, Session, Step};
 use crate::{Error, PointSelector};
 
 const CONCURRENT_GROUPS: usize = 32;
-/// How often continuous backup checks that the store still has the objects that its points build on.
-const CHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// Objects that fail for this long, in a store that otherwise works, count as lost.
-const UNREADABLE_TIME_MAX: Duration = Duration::from_secs(60);
-
-/// The recent checks of the chain.
-struct Checks {
-    passed: Instant,
-    /// Since when they have failed although the store works.
-    unreadable_since: Option<Instant>,
-}
 
 impl Session<'_> {
     pub(super) async fn ship_log(&self) {
         let has_work = |catalog: &Catalog| catalog.oldest_cut().is_some() || catalog.unshipped().next().is_some();
-        let mut checks = Checks { passed: Instant::now(), unreadable_since: None };
+        let mut unreadable_since = None;
         self.until(has_work).await;
         while let Err(reason) = self.look_for_copy().await {
             self.note_upload(Step::Log, Err(reason)).await;
@@ -39,10 +26,11 @@ impl Session<'_> {
         loop {
             self.until(has_work).await;
             self.register_writer().await;
-            let shipped = if planted!(PointBeforeLog) { self.store_points(&mut checks).await } else { Ok(()) };
+            let shipped =
+                if planted!(PointBeforeLog) { self.store_points(&mut unreadable_since).await } else { Ok(()) };
             let shipped = shipped.and(self.ship_groups().await);
             // A group that failed may have got far enough for some of the cuts.
-            let stored = self.store_points(&mut checks).await;
+            let stored = self.store_points(&mut unreadable_since).await;
             self.note_upload(Step::Log, shipped.and(stored)).await;
         }
     }
@@ -57,7 +45,7 @@ impl Session<'_> {
     }
 
     /// Records it if another copy of this cluster has stored the newest point.
-    async fn look_for_copy(&self) -> Attempt {
+    pub(super) async fn look_for_copy(&self) -> Attempt {
         let Some(id) = self.find_foreign_point().await? else { return Ok(()) };
         tracing::warn!(point = id, "another copy of this cluster has stored a restore point");
         self.update(|catalog| catalog.note_foreign_point(id.clone(), self.now()));
@@ -121,7 +109,7 @@ impl Session<'_> {
     }
 
     /// Stores the cuts whose log is stored, oldest first.
-    async fn store_points(&self, checks: &mut Checks) -> Attempt {
+    async fn store_points(&self, unreadable_since: &mut Option<Instant>) -> Attempt {
         let is_early = |cut: &Cut| planted!(PointBeforeLog) && cut.run.is_none();
         while let Some(cut) = self.read(|it| it.oldest_cut().filter(|cut| is_early(cut) || it.is_shipped(cut)).cloned())
         {
@@ -131,34 +119,20 @@ impl Session<'_> {
             };
             let point = self.point_of(&cut, base);
             // A run reports success only if all of its objects are really there.
-            if point.ends_run || checks.passed.elapsed() >= CHECK_INTERVAL {
+            if point.ends_run {
                 // This needs every leader, which a point that is already taken must not wait for.
                 drop(self.look_for_copy().await);
-                if let Some(fault) = self.find_fault(&point, checks).await? {
-                    self.update(|catalog| catalog.note_fault(&point.base_id, &fault, &self.state(), self.now()));
-                    return Err(fault);
-                }
-                checks.passed = Instant::now();
+                let earlier = self.read(|catalog| catalog.checked_for_run(&self.state()).cloned());
+                self.check(&point, earlier.as_ref(), unreadable_since).await?;
             }
             let stored = self.repository()?.put_point(&point).await.map_err(|error| error.to_string())?;
             metrics::counter!("backup_points").increment(1);
-            self.update(|catalog| catalog.add_point(&cut, stored.id, point.base_id));
+            self.update(|catalog| {
+                catalog.add_point(&cut, stored.id, point.base_id.clone());
+                catalog.note_stored(point);
+            });
         }
         Ok(())
-    }
-
-    /// Returns why `point` could not be restored, if only a new base remedies that. An error is worth a retry.
-    async fn find_fault(&self, point: &Point, checks: &mut Checks) -> Attempt<Option<String>> {
-        let since = checks.unreadable_since.take().unwrap_or_else(Instant::now);
-        let Err(error) = self.repository()?.check_point(point).await else { return Ok(None) };
-        self.check_own_access().await?;
-        let is_replaced = self.read(|catalog| catalog.newest_base().is_some_and(|base| base.id != point.base_id));
-        if matches!(error, Error::Store(_)) && !is_replaced && since.elapsed() < UNREADABLE_TIME_MAX {
-            checks.unreadable_since = Some(since);
-            return Err(error.to_string());
-        }
-        // The store may have recovered just before the check of the access.
-        Ok(self.repository()?.check_point(point).await.err().map(|error| error.to_string()))
     }
 
     fn point_of(&self, cut: &Cut, base: BaseProgress) -> Point {

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `cuts.rs` | Finds the leaders, decides when a new base is needed, and takes consistent cuts |
 //! | `log.rs` | Has the log stored up to the cuts, and then stores each cut as a restore point |
+//! | `check.rs` | Checks that the objects of the newest point exist |
 //! | `base.rs` | Has the chunks of a new base stored, and then stores its manifest |
 //! | `verify.rs` | Lists the stored points, reads them back, and prunes |
 //! | `access.rs` | Moves the work away from nodes that cannot use the store |
@@ -19,6 +20,7 @@
 mod access;
 mod base;
 mod catalog;
+mod check;
 mod cuts;
 mod leader_reports;
 mod log;
@@ -119,6 +121,7 @@ impl BackupJob {
             reason = session.save_progress(state.revision) => return Err(reason),
             () = session.take_cuts() => {}
             () = session.ship_log() => {}
+            () = Box::pin(session.check_chain()) => {}
             () = session.upload_bases() => {}
             () = Box::pin(session.verify_and_prune()) => {}
             () = Box::pin(session.watch_access()) => {}
@@ -146,6 +149,7 @@ struct Session<'a> {
 enum Step {
     Cut,
     Log,
+    Check,
     Base,
     Access,
     Verify,
@@ -230,13 +234,14 @@ impl Session<'_> {
 }
 
 impl Step {
-    const ALL: [Self; 6] = [Self::Cut, Self::Log, Self::Base, Self::Access, Self::Verify, Self::Prune];
+    const ALL: [Self; 7] = [Self::Cut, Self::Log, Self::Check, Self::Base, Self::Access, Self::Verify, Self::Prune];
 
     /// Returns the step's metric label and its description.
     fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Cut => ("point", "taking a restore point"),
             Self::Log => ("log", "storing the log"),
+            Self::Check => ("check", "checking the stored objects"),
             Self::Base => ("base", "storing a base"),
             Self::Access => ("access", "reaching the store from every node"),
             Self::Verify => ("verify", "verifying"),

@@ -78,6 +78,23 @@ async fn a_gap_affects_only_later_points_and_shows_in_the_summary() {
     assert_eq!((summary.bases[0].points, summary.bases[0].incomplete_points), (4, 2));
 }
 
+#[tokio::test]
+async fn a_check_since_an_earlier_point_needs_only_the_newer_log() {
+    let mut source = Source::new(None);
+    let (base, _) = source.backup().await;
+    let old = source.names("/log/").pop().unwrap();
+    source.round(&base).await;
+    let earlier = source.current_point(&base);
+    source.round(&base).await;
+    let point = source.current_point(&base);
+
+    source.blobs.remove(&old);
+    assert!(source.repository.check_point_since(&point, None).await.is_err());
+    source.repository.check_point_since(&point, Some(&earlier)).await.unwrap();
+    source.blobs.remove(source.names("/log/").last().unwrap());
+    assert!(source.repository.check_point_since(&point, Some(&earlier)).await.unwrap_err().is_fault_in_backup());
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_outage_or_a_missing_key_is_not_a_faulty_backup() {
     let keys = new_keys();

@@ -44,7 +44,7 @@ impl FileBudget {
     fn of(limit: usize) -> Self {
         // A smaller limit is rejected by `check`.
         let total = limit.max(LIMIT_MIN);
-        let store = (total / 4 / TABLE_CACHE_SHARDS * TABLE_CACHE_SHARDS).min(512);
+        let store = (total / 4).min(512).max(total / 8).min(16_384) / TABLE_CACHE_SHARDS * TABLE_CACHE_SHARDS;
         let storage_reserve = (total / 6).min(4_096);
         let peer_reserve = (total / 16).min(2_048);
         let internal = (total / 8).min(2_048);
@@ -116,7 +116,7 @@ mod tests {
         let shares = |limit| FileBudget::of(limit).shares().map(|(_, files)| files);
         assert_eq!(shares(1_024), [256, 170, 64, 128, 64, 39, 279]);
         assert_eq!(shares(4_096), [512, 682, 256, 512, 64, 255, 1_791]);
-        assert_eq!(shares(65_536), [512, 4_096, 2_048, 2_048, 64, 3_072, 10_000]);
+        assert_eq!(shares(65_536), [8_192, 4_096, 2_048, 2_048, 64, 3_072, 10_000]);
     }
 
     #[test]

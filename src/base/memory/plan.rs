@@ -78,22 +78,26 @@ impl Plan {
 
     fn divide(limit: usize) -> Self {
         let share = |share| percent(limit - BASE, share);
+        let (log, replication) = (share(5).min(64 * MIB), share(4).min(256 * MIB));
+        // Capped, because all worker heartbeats of a namespace are sent between nodes in a single frame.
+        let workers = share(1).min(64 * MIB);
+        // Capped, because measuring these caches takes time linear in their size.
+        let queues = share(3).min(256 * MIB);
         Self {
             limit,
-            store: share(14),
-            log: share(5).min(64 * MIB),
-            replication: share(4).min(256 * MIB),
+            // The block cache gets what the capped shares leave.
+            store: share(30) - log - replication - workers - 2 * queues,
+            log,
+            replication,
             connections: share(6),
             uploads: share(5),
             requests: share(18),
             responses: share(10),
             entities: share(12),
             pinned: share(5),
-            // Capped, because all worker heartbeats of a namespace are sent between nodes in a single frame.
-            workers: share(1).min(64 * MIB),
-            // Capped, because measuring these caches takes time linear in their size.
-            backlogs: share(3).min(256 * MIB),
-            brokers: share(3).min(256 * MIB),
+            workers,
+            backlogs: queues,
+            brokers: queues,
             deadlines: share(1),
             archival: share(1),
             outbound: share(1),

@@ -46,6 +46,8 @@ struct Workflow {
     due: Option<Duration>,
     run_id: String,
     completed: bool,
+    /// Whether a completion has received a successful response.
+    acknowledged: bool,
 }
 
 /// Latency histograms, in microseconds.
@@ -172,11 +174,18 @@ impl Outcomes {
 
     /// Records that the server accepted a workflow's completion.
     pub fn completed(&self, number: u64) {
+        if self.inner.lock().at(number).is_some_and(|workflow| std::mem::replace(&mut workflow.acknowledged, true)) {
+            self.duplicates.fetch_add(1, Ordering::Relaxed);
+        }
+        self.found_completed(number);
+    }
+
+    /// Records that a workflow is complete, whichever call has completed it.
+    pub fn found_completed(&self, number: u64) {
         let now = self.started_at.elapsed();
         let mut inner = self.inner.lock();
         let Some(workflow) = inner.at(number) else { return };
         if std::mem::replace(&mut workflow.completed, true) {
-            self.duplicates.fetch_add(1, Ordering::Relaxed);
             return;
         }
         let due = workflow.due.unwrap_or(now);

@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime};
 
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentOptions;
-use bristlecone_proto::temporal::api::enums::v1::{TaskQueueKind, VersioningBehavior, WorkflowTaskFailedCause};
+use bristlecone_proto::temporal::api::enums::v1::{
+    EventType, TaskQueueKind, VersioningBehavior, WorkflowTaskFailedCause,
+};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::taskqueue::v1::{StickyExecutionAttributes, TaskQueue};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -179,15 +181,22 @@ impl Worker {
         let completed = self.client.call(&request, |mut service, request| async move {
             service.respond_workflow_task_completed(request).await
         });
+        let is_last_task = decision.completes || (decision.stays_open && progress.tasks == 0);
+        let finished = self.plan.number(&execution.workflow_id).filter(|_| is_last_task);
         let response = match completed.await {
             Ok(response) => response,
             // The task timed out, or an earlier attempt succeeded but its response was lost.
-            Err(status) if status.code() == Code::NotFound => return Ok(None),
+            Err(status) if status.code() == Code::NotFound => {
+                if let Some(number) = finished
+                    && self.has_completed_task(task.workflow_execution, task.started_event_id).await?
+                {
+                    self.outcomes.found_completed(number);
+                }
+                return Ok(None);
+            }
             Err(status) => return Err(status),
         };
-        if let Some(number) = self.plan.number(&execution.workflow_id)
-            && (decision.completes || (decision.stays_open && progress.tasks == 0))
-        {
+        if let Some(number) = finished {
             self.outcomes.completed(number);
         }
         for activity in response.activity_tasks {
@@ -195,6 +204,23 @@ impl Worker {
             tokio::spawn(async move { worker.do_activity(activity).await });
         }
         Ok(response.workflow_task)
+    }
+
+    /// Asks the server whether the workflow task that began at `started_event_id` has been completed.
+    async fn has_completed_task(
+        &self,
+        execution: Option<WorkflowExecution>,
+        started_event_id: i64,
+    ) -> Result<bool, Status> {
+        let mut token = bytes::Bytes::new();
+        loop {
+            let (events, next) = self.page(execution.clone(), token).await?;
+            let outcome = events.iter().find(|event| event.event_id == started_event_id + 1);
+            if outcome.is_some() || next.is_empty() {
+                return Ok(outcome.is_some_and(|event| event.event_type() == EventType::WorkflowTaskCompleted));
+            }
+            token = next;
+        }
     }
 
     /// Records schedule latency or priority order, in the scenarios that measure them.
@@ -227,7 +253,7 @@ impl Worker {
         progress.apply(events);
         let mut token = task.next_page_token.clone();
         while !token.is_empty() {
-            let (more, next) = self.page(task, token).await?;
+            let (more, next) = self.page(task.workflow_execution.clone(), token).await?;
             progress.apply(&more);
             token = next;
         }
@@ -236,12 +262,12 @@ impl Worker {
 
     async fn page(
         &self,
-        task: &PollWorkflowTaskQueueResponse,
+        execution: Option<WorkflowExecution>,
         token: bytes::Bytes,
     ) -> Result<(Vec<HistoryEvent>, bytes::Bytes), Status> {
         let request = GetWorkflowExecutionHistoryRequest {
             namespace: self.client.namespace(),
-            execution: task.workflow_execution.clone(),
+            execution,
             next_page_token: token,
             ..GetWorkflowExecutionHistoryRequest::default()
         };

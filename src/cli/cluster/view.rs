@@ -117,7 +117,9 @@ fn job_table(view: &ClusterView) -> Table {
     for job in &view.jobs {
         let success = job.last_success_seconds.map(ago);
         let error = job.last_error_seconds.map(|seconds| format!("{}: {}", ago(seconds), job.last_error));
-        rows.add_row([job.name, job.state, success.as_deref().unwrap_or("-"), error.as_deref().unwrap_or("-")]);
+        let state =
+            if job.progress.is_empty() { job.state.into() } else { format!("{} ({})", job.state, job.progress) };
+        rows.add_row([job.name, &state, success.as_deref().unwrap_or("-"), error.as_deref().unwrap_or("-")]);
     }
     rows
 }

@@ -27,6 +27,8 @@ pub struct JobView {
     pub last_error_seconds: Option<i64>,
     /// That error. Empty if there is none.
     pub last_error: String,
+    /// How far its current work has come. Empty if it has none, or does not report it.
+    pub progress: String,
     #[serde(skip)]
     has_own_warnings: bool,
 }
@@ -56,6 +58,7 @@ pub(super) fn all(status: &ClusterStatusResponse, groups: &[GroupView], is_held:
             last_success_seconds: reports().filter_map(|report| age(report.last_success_time)).min(),
             last_error_seconds: age(failed.last_error_time),
             last_error: failed.last_error.clone(),
+            progress: running.map(|report| report.progress.clone()).unwrap_or_default(),
             has_own_warnings: job.has_own_warnings(),
         })
     };

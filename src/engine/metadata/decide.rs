@@ -106,6 +106,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
             reply.cluster = Some(super::placement::configure(view, &mut rows, change)?);
         }
         meta_call::Kind::SizedForNodes(nodes) => super::placement::record_size(view, &mut rows, nodes),
+        meta_call::Kind::IndexProgress(progress) => super::indexes::record_progress(view, &mut rows, progress, now),
     }
     size::check(view, &reply, queue.as_ref().map(|queue| queue.namespace_id.as_str()))?;
     Ok((rows, reply))

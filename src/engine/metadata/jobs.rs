@@ -48,6 +48,8 @@ pub enum Job {
     Migrations,
     /// Moves namespaces to Temporal.
     Exports,
+    /// Builds new visibility indexes.
+    Indexing,
 }
 
 /// The result of a job's work. The error is a message for those who may read the cluster's status. It may name
@@ -89,7 +91,7 @@ struct Record {
 
 impl Job {
     /// All jobs, in the order in which they are shown.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Placement,
         Self::Backup,
         Self::NamespaceDeletion,
@@ -97,6 +99,7 @@ impl Job {
         Self::WorkerDeployments,
         Self::Migrations,
         Self::Exports,
+        Self::Indexing,
     ];
 
     /// Returns the job's name in the status, the metrics and the log.
@@ -109,6 +112,7 @@ impl Job {
             Self::WorkerDeployments => "worker_deployments",
             Self::Migrations => "migrations",
             Self::Exports => "exports",
+            Self::Indexing => "indexing",
         }
     }
 
@@ -120,7 +124,8 @@ impl Job {
             | Self::WorkflowLimits
             | Self::WorkerDeployments
             | Self::Migrations
-            | Self::Exports => false,
+            | Self::Exports
+            | Self::Indexing => false,
         }
     }
 
@@ -128,7 +133,11 @@ impl Job {
     pub const fn has_own_warnings(self) -> bool {
         match self {
             Self::Backup | Self::Migrations | Self::Exports => true,
-            Self::Placement | Self::NamespaceDeletion | Self::WorkflowLimits | Self::WorkerDeployments => false,
+            Self::Placement
+            | Self::NamespaceDeletion
+            | Self::WorkflowLimits
+            | Self::WorkerDeployments
+            | Self::Indexing => false,
         }
     }
 
@@ -138,7 +147,7 @@ impl Job {
             // A lost replica may be waiting for its replacement.
             Self::Placement => (50, 500),
             Self::Backup | Self::Migrations | Self::Exports => (500, 500),
-            Self::NamespaceDeletion | Self::WorkflowLimits => (500, 2_000),
+            Self::NamespaceDeletion | Self::WorkflowLimits | Self::Indexing => (500, 2_000),
             Self::WorkerDeployments => (1_000, 1_000),
         };
         RetryPolicy::exponential(self.name(), Duration::from_millis(first_ms), Duration::from_millis(max_ms))
@@ -194,6 +203,11 @@ impl Jobs {
         }
     }
 
+    /// Describes how far a job's current work has come. It is empty if there is none. See [`Outcome`] for its content.
+    pub fn set_progress(&self, job: Job, progress: &str) {
+        self.records.lock().entry(job).or_default().status.progress = progress.chars().take(ERROR_CHARS_MAX).collect();
+    }
+
     /// Returns what this node has recorded of each job, in the order of [`Job::ALL`].
     pub fn statuses(&self) -> Vec<JobStatus> {
         let mut records = self.records.lock();
@@ -242,5 +256,6 @@ impl Jobs {
         let mut records = self.records.lock();
         let record = records.entry(job).or_default();
         (record.status.is_running, record.failing_since) = (is_running, None);
+        record.status.progress.clear();
     }
 }

@@ -15,6 +15,7 @@ pub mod endpoints;
 pub mod feature_level;
 mod forwarded;
 pub mod hold;
+mod indexes;
 pub mod jobs;
 pub mod locality;
 pub mod migration;

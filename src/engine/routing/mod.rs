@@ -38,13 +38,13 @@ use bristlecone_storage::runtime::Entropy;
 pub use dispatcher::TaskDispatcher;
 pub use errors::{deadline_exceeded, overloaded};
 pub use history::{EventOrder, HistoryClient};
-pub use namespace_data::NamespaceData;
+pub use namespace_data::{NamespaceData, Sweep};
 pub use principal::on_behalf_of;
 pub use requests::EntityRequest;
 pub use router::Router;
 pub use shard_sender::ShardSender;
 pub use store::LocalStore;
-pub use visibility::VisibilityClient;
+pub use visibility::{AuditPosition, VisibilityClient};
 pub use workflows::WorkflowClient;
 
 /// The result of a routed call.

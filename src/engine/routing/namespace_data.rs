@@ -1,6 +1,6 @@
 //! Cluster-wide steps of namespace deletion: fencing the shards, and finding the data that is left.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,9 +8,11 @@ use std::time::Duration;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, Fence, SlotRange};
+use bristlecone_proto::node::list_remains::Table;
 use bristlecone_proto::node::{ListRemains, Remains, remains, request, response};
 use bristlecone_storage::state::keys::{self, Key, Slot};
-use bristlecone_storage::state::{Direction, Error, Read};
+use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
+use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -25,6 +27,43 @@ use crate::metadata::slots;
 /// How long a fence waits for its shard. This is long enough for a failover.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(8);
 const FENCE_RETRY: RetryPolicy = RetryPolicy::constant("fence", Duration::from_millis(100));
+/// A page ends at the next slot after this time.
+const SCAN_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The position of one pass over a table of a namespace, in all shards at once.
+#[derive(Debug)]
+pub struct Sweep {
+    table: Table,
+    /// The ranges of slots that are left, by their first slot. Each has its end, and the storage key to continue at.
+    left: BTreeMap<Slot, (Slot, Bytes)>,
+}
+
+impl Sweep {
+    /// Returns the position at the start.
+    pub fn new(table: Table) -> Self {
+        Self { table, left: [(slots::ALL.start, (slots::ALL.end, Bytes::new()))].into() }
+    }
+
+    /// Returns the table.
+    pub fn table(&self) -> Table {
+        self.table
+    }
+
+    /// Returns whether every slot has been listed.
+    pub fn is_finished(&self) -> bool {
+        self.left.is_empty()
+    }
+
+    /// Returns the percentage of the slots that have been listed.
+    pub fn percent(&self) -> usize {
+        100 - self
+            .left
+            .iter()
+            .map(|(first, (end, _))| usize::from(end - first) * 100)
+            .sum::<usize>()
+            .div_ceil(slots::ALL.len())
+    }
+}
 
 /// Fences and inspects the data that a namespace has on all shards.
 #[derive(Debug)]
@@ -76,35 +115,60 @@ impl NamespaceData {
         }
     }
 
-    /// Returns the data that the shards still store for a namespace. Each shard lists up to `limit` runs. A shard that
-    /// has no runs left lists up to `limit` entities instead.
+    /// Returns whether the shards have no row of a namespace in `table`.
+    ///
+    /// # Errors
+    /// As for [`NamespaceData::next_remains`].
+    pub async fn is_empty(&self, namespace_id: &str, table: Table, deadline: Instant) -> Result<bool> {
+        let mut sweep = Sweep::new(table);
+        while !sweep.is_finished() {
+            if !self.next_remains(namespace_id, &mut sweep, 1, deadline).await?.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns up to `limit` further items from each shard, and advances `sweep` past them. There may be none although
+    /// the sweep is not finished. After an error, the sweep is unchanged.
     ///
     /// # Errors
     /// `UNAVAILABLE` if a shard has no leader or cannot read its store, or `DEADLINE_EXCEEDED`.
-    pub async fn remains(&self, namespace_id: &str, limit: u32, deadline: Instant) -> Result<Remains> {
-        let mut all = Remains::default();
-        let take = |of_shard: Remains| -> Result<()> {
-            all.items.extend(of_shard.items);
-            all.row_count += of_shard.row_count;
-            all.has_outbox_rows |= of_shard.has_outbox_rows;
+    pub async fn next_remains(
+        &self,
+        namespace_id: &str,
+        sweep: &mut Sweep,
+        limit: u32,
+        deadline: Instant,
+    ) -> Result<Vec<remains::Item>> {
+        let (mut items, mut left, view) = (Vec::new(), BTreeMap::new(), self.router.meta());
+        let take = |page: Remains| -> Result<()> {
+            let first = page.next.first_chunk().map(|slot| Slot::from_be_bytes(*slot));
+            let end = page.slots.map(|covered| slots::of_message(covered).end);
+            left.extend(first.zip(end).map(|(first, end)| (first, (end, page.next))));
+            items.extend(page.items);
             Ok(())
         };
-        let parts = divide(&self.router.meta(), slots::ALL);
-        fan_out(parts, usize::MAX, |asked| self.remains_of_shard(asked, namespace_id, limit, deadline), take).await?;
-        Ok(all)
+        let parts = sweep.left.iter().flat_map(|(first, (end, _))| divide(&view, *first..*end)).collect();
+        let ask = |asked: Range<Slot>| {
+            let from = sweep.left.get(&asked.start).map(|(_, from)| from.clone()).unwrap_or_default();
+            let (namespace_id, table, slots) = (namespace_id.to_owned(), sweep.table.into(), slots::to_message(&asked));
+            let list = ListRemains { group_id: 0, namespace_id, limit, table, from, slots: Some(slots) };
+            self.remains_of_shard(asked.start, list, deadline)
+        };
+        fan_out(parts, usize::MAX, ask, take).await?;
+        sweep.left = left;
+        Ok(items)
     }
 
     async fn remains_of_shard(
         &self,
-        asked: Range<Slot>,
-        namespace_id: &str,
-        limit: u32,
+        first: Slot,
+        list: ListRemains,
         deadline: Instant,
     ) -> Result<(Option<SlotRange>, Remains)> {
-        let group_id = self.router.owner_of(asked.start)?;
-        let namespace_id = namespace_id.to_string();
-        let list = ListRemains { group_id, namespace_id, limit, slots: Some(slots::to_message(&asked)) };
-        let serve = |list| self.serve_remains(list);
+        let group_id = self.router.owner_of(first)?;
+        let (list, serve) = (ListRemains { group_id, ..list }, |list| self.serve_remains(list));
         match self.router.ask_leader(group_id, list, request::Kind::ListRemains, serve, deadline).await? {
             response::Kind::Remains(remains) => Ok((remains.slots, remains)),
             _ => Err(unexpected_response(group_id)),
@@ -136,60 +200,59 @@ impl NamespaceData {
     }
 }
 
-/// Collects the data that the slots `owned` still hold for a namespace.
+/// Collects one page of what the slots `owned` still hold for a namespace.
 fn scan_remains(store: &dyn Read, owned: Range<Slot>, list: &ListRemains) -> std::result::Result<Remains, Error> {
-    let mut found = Remains { slots: Some(slots::to_message(&owned)), ..Remains::default() };
-    let limit = usize::try_from(list.limit).unwrap_or(usize::MAX);
-    let mut entities = BTreeSet::new();
-    for slot in owned {
-        let mut run_ids = Vec::new();
-        store.scan(&keys::visibility(slot, &list.namespace_id), Direction::Forward, &mut |key, _| {
-            if let Ok((_, Key::Visibility { run, .. })) = Key::parse(key) {
-                run_ids.push(run.to_string());
-            }
-            if found.items.len() + run_ids.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        for run_id in run_ids {
-            let workflow_id =
-                loader::indexed_workflow_id(store, slot, &list.namespace_id, &run_id)?.unwrap_or_default();
-            found.items.push(remains::Item { encoded_id: workflow_id, run_id });
+    let mut page = Remains { slots: Some(slots::to_message(&owned)), ..Remains::default() };
+    let (id, limit) = (list.namespace_id.as_str(), usize::try_from(list.limit).unwrap_or(usize::MAX).max(1));
+    let tables: &[fn(Slot, &str) -> KeyRange] = match list.table() {
+        Table::Runs => &[keys::visibility],
+        Table::Outbox => &[keys::outbox_of_namespace],
+        Table::Entities => &[keys::entities_of_namespace, keys::outbox_of_namespace, keys::run_counts],
+    };
+    let (mut cursor, until) =
+        (store.cursor(&keys::slot_range(owned.start, owned.end))?, Instant::now() + SCAN_TIME_MAX);
+    for slot in owned.clone() {
+        // Deleted rows take time too.
+        if slot > owned.start && Instant::now() >= until {
+            page.next = keys::one_slot(slot).start;
+            break;
         }
-        let mut counters = false;
-        store.scan(&keys::run_counts(slot, &list.namespace_id), Direction::Forward, &mut |_, _| {
-            counters = true;
-            ControlFlow::Break(())
-        })?;
-        if counters && entities.len() < limit {
-            // The slot still has counters. Purging any entity in the slot deletes them, so list a placeholder entity.
-            found.row_count += 1;
-            entities.insert(placeholder_id(slot, &list.namespace_id));
-        }
-        let stored = [
-            keys::entities_of_namespace(slot, &list.namespace_id),
-            keys::outbox_of_namespace(slot, &list.namespace_id),
-        ];
-        for range in stored {
-            store.scan(&range, Direction::Forward, &mut |key, _| {
-                found.row_count += 1;
-                let key = Key::parse(key);
-                found.has_outbox_rows |= matches!(key, Ok((_, Key::Outbox { .. })));
-                if let Ok((_, Key::Entity { workflow, .. } | Key::Outbox { workflow, .. })) = key
-                    && entities.len() < limit
-                {
-                    entities.insert(workflow.to_string());
+        let first = page.items.len();
+        for mut range in tables.iter().map(|table| table(slot, id)) {
+            range.start = list.from.clone().clamp(range.start, range.end.clone());
+            cursor.scan(&range, Direction::Forward, &mut |key, _| {
+                let row = Key::parse(key);
+                let is_counter = matches!(row, Ok((_, Key::RunCount { .. })));
+                let (encoded_id, run_id) = match row {
+                    Ok((_, Key::Visibility { run, .. })) => (String::new(), run.to_string()),
+                    Ok((_, Key::Entity { workflow, .. } | Key::Outbox { workflow, .. })) => {
+                        (workflow.into_owned(), String::new())
+                    }
+                    // Purging any entity in the slot deletes its counters.
+                    _ => (placeholder_id(slot, id), String::new()),
+                };
+                let item = remains::Item { encoded_id, run_id };
+                if page.items.last() != Some(&item) {
+                    if page.items.len() == limit {
+                        page.next = Bytes::copy_from_slice(key);
+                        return ControlFlow::Break(());
+                    }
+                    page.items.push(item);
                 }
-                ControlFlow::Continue(())
+                if is_counter { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
+            if !page.next.is_empty() {
+                break;
+            }
         }
-        // Stop once the page is full of runs. Entities are only listed when no runs are left.
-        if found.items.len() >= limit {
+        for run in page.items.iter_mut().skip(first).filter(|item| !item.run_id.is_empty()) {
+            run.encoded_id = loader::indexed_workflow_id(store, slot, id, &run.run_id)?.unwrap_or_default();
+        }
+        if !page.next.is_empty() {
             break;
         }
     }
-    if found.items.is_empty() {
-        found.items.extend(entities.into_iter().map(|encoded_id| remains::Item { encoded_id, run_id: String::new() }));
-    }
-    Ok(found)
+    Ok(page)
 }
 
 /// Returns a workflow id that hashes to `slot`. Shards order their inputs by entity, so an input that concerns a whole

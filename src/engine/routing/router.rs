@@ -4,7 +4,8 @@
 //! A request that was certainly not executed is retried until the caller's deadline or the leaderless timeout expires.
 //! A request whose outcome is unknown is retried only if it is idempotent: a read, or an input that has a request id, a
 //! task token or an outbox origin. A request to a shard that has lost its quorum fails without waiting for a leader.
-//! The frontend retries long polls beyond these limits.
+//! The frontend retries long polls beyond these limits. If such a retry finds its target gone, the first attempt may
+//! have ended it, so the caller is told that the outcome is unknown.
 //!
 //! A leader that freezes or is cut off closes no connection. A node with a replica of the shard stops waiting for such
 //! a leader when the next election begins, if the request is idempotent. Other requests wait for the link's timeout.
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 use bristlecone_base::traces::{self, Span, attribute};
 use bristlecone_machine::entity::load::runs_needed;
-use bristlecone_machine::input::Properties;
+use bristlecone_machine::input::{Lane, Properties};
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, Input, Origin, Rejection, Reply, input, reply::Kind as ReplyKind};
 use bristlecone_proto::node::{AwaitHistory, EntityCall, NotLeader, StopPhase, request, response};
@@ -95,6 +96,13 @@ impl Ask {
     fn is_idempotent(&self) -> bool {
         let Self::Input(input) = self else { return true };
         Properties::of(input).is_idempotent
+    }
+
+    /// Returns whether `reply` can be the result of an earlier execution of the same request, such as a task that is
+    /// not found because it has been completed.
+    fn may_have_caused(&self, reply: &Reply) -> bool {
+        let is_gone = matches!(&reply.kind, Some(ReplyKind::Rejected(it)) if it.code == reply::code::NOT_FOUND);
+        is_gone && matches!(self, Self::Input(input) if Properties::of(input).lane != Lane::Reads)
     }
 }
 
@@ -190,6 +198,7 @@ impl Router {
         let mut give_up = None;
         let mut hint = None;
         let mut hops = 0;
+        let mut is_repeat = false;
         loop {
             let view = self.meta();
             let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
@@ -211,12 +220,16 @@ impl Router {
             let begun = give_up.and_then(|at| limit_after_attempt(at, now.duration_since(asked), is_redirect));
             let give_up = *give_up.insert(deadline.min(begun.unwrap_or_else(|| now + self.leaderless_max())));
             match attempt {
+                Attempt::Done(reply) if is_repeat && ask.may_have_caused(&reply) => {
+                    return Err(shard_failure(&CallError::Unknown));
+                }
                 Attempt::Done(reply) => return Ok(*reply),
                 Attempt::Failed(rejection) => return Err(rejection),
                 Attempt::Unknown(rejection) => {
                     if !ask.is_idempotent() || now + RETRY_PAUSE >= give_up {
                         return Err(rejection);
                     }
+                    is_repeat = true;
                     if planted!(RetriedAsNew) {
                         change_request_id(&mut ask);
                     }
@@ -555,6 +568,16 @@ fn local_outcome(outcome: std::result::Result<Reply, CallError>) -> Attempt {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_change_can_cause_its_own_not_found() {
+        let ask = |kind| Ask::Input(Box::new(Input { kind: Some(kind), origin: None }));
+        let rejected = |code| Reply { kind: Some(ReplyKind::Rejected(reply::plain(code, "rejected"))) };
+        let complete = ask(input::Kind::CompleteWorkflowTask(Default::default()));
+        assert!(complete.may_have_caused(&rejected(reply::code::NOT_FOUND)));
+        assert!(!complete.may_have_caused(&rejected(reply::code::INVALID_ARGUMENT)));
+        assert!(!ask(input::Kind::Describe(Default::default())).may_have_caused(&rejected(reply::code::NOT_FOUND)));
+    }
 
     #[test]
     fn waiting_at_a_leader_does_not_use_up_the_time_for_retries() {

@@ -4,9 +4,14 @@
 //! Each shard responds after a read barrier, so a query sees every acknowledged write. The shards do not share a
 //! snapshot. If a shard does not respond, the query fails with `UNAVAILABLE`; results are never partial. A query for
 //! one workflow id involves only that workflow's shard.
+//!
+//! A list is searched in *rounds* of bounded cost. Each continues after the horizon of the previous one, until the page
+//! is full. So a list whose matches are far apart can return a short page before its deadline.
 
 mod audit;
+mod serve;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,26 +19,25 @@ use std::time::Duration;
 use bristlecone_base::memory::{self, Budget, Charge, Priority, Tenant};
 use bristlecone_base::prometheus::Operation;
 use bristlecone_base::traces::{self, Span, attribute};
-use bristlecone_machine::reply;
 use bristlecone_proto::Message;
 use bristlecone_proto::node::{ListPage, Scan, VisibilityQuery, list_page, request, response};
 use bristlecone_query::{Check, Condition, Filter, Value};
-use bristlecone_storage::state::Read;
 use bristlecone_storage::state::keys::{SLOTS, Slot, slot_of};
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
-use super::errors::{unavailable, unexpected_response};
-use super::fan_out::{divide, fan_out, owned_slots};
+pub use self::audit::AuditPosition;
+use self::serve::Pools;
+use super::errors::unexpected_response;
+use super::fan_out::{divide, fan_out};
 use super::{LocalStore, Result, Router};
 use crate::metadata::slots;
-use crate::visibility::{SearchError, add_to_group, page_bytes, rows_in_page, search};
+use crate::visibility::{add_to_group, page_bytes, rows_in_page};
 
-/// Time limit of a search's first attempt. A search that exceeds it is restarted as a long search.
-const SHORT_SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
-/// Time limit of a long search on one shard.
-const LONG_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The cost of a range in a list's first round, in index rows. All slots together then take under a CPU second.
+const FIRST_RANGE_COST: u64 = 2_048;
+/// A round that takes less than this is followed by one of twice the cost.
+const SHORT_ROUND: Duration = Duration::from_millis(500);
 /// Maximum bytes of query text in flight to shards. A large query is therefore sent to only a few shards at once.
 const QUERY_FAN_OUT_BYTES: usize = 2 << 20;
 
@@ -43,18 +47,13 @@ pub struct VisibilityClient {
     router: Router,
     store: LocalStore,
     memory: Arc<Budget>,
-    /// Limits the concurrent first attempts of searches to one per CPU core.
-    searches: Arc<Semaphore>,
-    /// Limits the concurrent long searches to one for every two CPU cores.
-    long_searches: Arc<Semaphore>,
+    pools: Pools,
 }
 
 impl VisibilityClient {
     /// Creates a client whose local search concurrency depends on the number of cores.
     pub fn new(router: Router, store: LocalStore, memory: Arc<Budget>) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let (searches, long_searches) = (Arc::new(Semaphore::new(cores)), Arc::new(Semaphore::new(cores.div_ceil(2))));
-        Self { router, store, memory, searches, long_searches }
+        Self { router, store, memory, pools: Pools::new() }
     }
 
     /// Returns a page of matching executions. The default order is open executions first, then by descending close
@@ -62,8 +61,10 @@ impl VisibilityClient {
     /// be too large is truncated and marked `is_truncated`.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if a shard has no leader or its search times out, `RESOURCE_EXHAUSTED` if the memory budget is
-    /// used up, or `DEADLINE_EXCEEDED`.
+    /// - `UNAVAILABLE`: a shard has no leader, or is busy with other searches.
+    /// - `FAILED_PRECONDITION`: the search is too expensive for its deadline.
+    /// - `RESOURCE_EXHAUSTED`: the memory budget is used up.
+    /// - `DEADLINE_EXCEEDED`.
     pub async fn list(
         &self,
         namespace_id: &str,
@@ -72,19 +73,59 @@ impl VisibilityClient {
         after: Bytes,
         deadline: Instant,
     ) -> Result<ListPage> {
-        measured("ListWorkflowExecutions", async {
-            let mut merged = Merged { rows_max: usize::try_from(page_size).unwrap_or(usize::MAX), ..Merged::default() };
+        let list = VisibilityQuery { page_size, after, ..self.query(namespace_id, filter) };
+        measured("ListWorkflowExecutions", self.list_in_rounds(list, filter, None, deadline)).await
+    }
+
+    /// Like [`VisibilityClient::list`], but returns a short or empty page if it runs out of time and has made progress.
+    /// The next page then begins after the page's `horizon`.
+    ///
+    /// # Errors
+    /// The same as for [`VisibilityClient::list`].
+    pub async fn list_in_time(
+        &self,
+        namespace_id: &str,
+        filter: &Filter,
+        page_size: u32,
+        after: Bytes,
+        deadline: Instant,
+    ) -> Result<ListPage> {
+        let list = VisibilityQuery { page_size, after, ..self.query(namespace_id, filter) };
+        let shorten_at = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
+        measured("ListWorkflowExecutions", self.list_in_rounds(list, filter, Some(shorten_at), deadline)).await
+    }
+
+    async fn list_in_rounds(
+        &self,
+        mut list: VisibilityQuery,
+        filter: &Filter,
+        shorten_at: Option<Instant>,
+        deadline: Instant,
+    ) -> Result<ListPage> {
+        let mut merged = Merged::new(list.page_size);
+        list.range_cost_max = FIRST_RANGE_COST;
+        loop {
+            let (began, held, mut round) = (Instant::now(), merged.bytes(), Merged::new(list.page_size));
             let take = |page: ListPage| -> Result<()> {
-                merged.add(page);
-                memory::charge_response(merged.rows.iter().map(|(_, bytes)| bytes).sum())?;
-                Ok(())
+                round.add(page);
+                Ok(memory::charge_response(held + round.bytes())?)
             };
-            let list = VisibilityQuery { page_size, after, ..query(namespace_id, filter) };
-            self.query_shards(list, filter, take, deadline).await?;
-            let rows = merged.rows.into_iter().map(|(row, _)| row).collect();
-            Ok(ListPage { rows, is_truncated: merged.end.is_some(), ..ListPage::default() })
-        })
-        .await
+            let shorten_at = shorten_at.filter(|_| list.is_continued);
+            match self.query_shards(list.clone(), filter, take, shorten_at.unwrap_or(deadline)).await {
+                Ok(()) => merged.append(round),
+                // If the error lasts, the next page reports it.
+                Err(_) if shorten_at.is_some() => {
+                    metrics::counter!("visibility_short_pages").increment(1);
+                    return Ok(merged.into_page());
+                }
+                Err(rejection) => return Err(rejection),
+            }
+            let Some(horizon) = merged.horizon() else { return Ok(merged.into_page()) };
+            (list.after, list.is_continued) = (horizon, true);
+            if began.elapsed() < SHORT_ROUND {
+                list.range_cost_max = list.range_cost_max.saturating_mul(2);
+            }
+        }
     }
 
     /// Counts the matching executions, also per group if the filter has a `GROUP BY`.
@@ -101,7 +142,7 @@ impl VisibilityClient {
                 }
                 Ok(())
             };
-            let list = VisibilityQuery { count_only: true, ..query(namespace_id, filter) };
+            let list = VisibilityQuery { count_only: true, ..self.query(namespace_id, filter) };
             self.query_shards(list, filter, take, deadline).await?;
             Ok(total)
         })
@@ -123,7 +164,7 @@ impl VisibilityClient {
         deadline: Instant,
     ) -> Result<ListPage> {
         let slot = Slot::try_from(scan.from.as_ref().map_or(0, |from| from.slot)).unwrap_or(Slot::MAX);
-        let list = VisibilityQuery { page_size, scan: Some(scan), ..query(namespace_id, filter) };
+        let list = VisibilityQuery { page_size, scan: Some(scan), ..self.query(namespace_id, filter) };
         let _charge = self.charge_query(namespace_id, filter, &list.query, 1)?;
         self.query_shard(list, slot..SLOTS, deadline).await
     }
@@ -174,61 +215,15 @@ impl VisibilityClient {
         }
     }
 
-    /// Searches a shard that this node leads.
-    pub async fn serve_list(&self, list: VisibilityQuery, deadline: Instant) -> response::Kind {
-        let barrier = shard_span("raft read barrier", list.group_id);
-        let first = list.slots.map(|asked| slots::of_message(asked).start);
-        let group_id = match self.router.confirm_leader(list.group_id, first).await {
-            Ok(shard) => shard.group.id(),
-            Err(redirect) => return redirect,
-        };
-        drop(barrier);
-        let _search = shard_span("visibility search", group_id);
-        let busy = || {
-            let message =
-                format!("shard {group_id} is busy with slow searches; retry, or filter on an indexed attribute");
-            response::Kind::Failed(unavailable(&message))
-        };
-        let search_bytes = usize::try_from(list.search_bytes).unwrap_or(usize::MAX);
-        let Ok(reservation) = timeout_at(deadline, self.memory.search(search_bytes)).await else { return busy() };
-        let (reservation, list) = (Arc::new(reservation), Arc::new(list));
-        let run_search = |time_max, permit: OwnedSemaphorePermit| {
-            let (reservation, list) = (reservation.clone(), list.clone());
-            self.store.read(move |store| {
-                // The search keeps running if its caller gives up, so it must keep its permit and memory too.
-                let _held = (permit, reservation);
-                // Parse the query only now that the search runs. Thousands of searches may be queued, and a parsed
-                // filter takes many times more memory than its text.
-                Filter::from_text(&list.query)
-                    .map(|filter| search_owned(&*store.view(), group_id, &filter, &list, time_max))
-            })
-        };
-        // If more searches ran than there are cores, each would exceed `SHORT_SEARCH_TIMEOUT` and have to be repeated.
-        let Some(permit) = acquire_permit(&self.searches, deadline).await else { return busy() };
-        let mut found = run_search(SHORT_SEARCH_TIMEOUT, permit).await;
-        if let Ok(Err(SearchError::TooLong)) = found {
-            // Unindexed searches must not starve other work of CPU.
-            let Some(permit) = acquire_permit(&self.long_searches, deadline).await else { return busy() };
-            let left = deadline.saturating_duration_since(Instant::now());
-            found = run_search(LONG_SEARCH_TIMEOUT.min(left), permit).await;
+    /// Returns the fields that all requests for `filter` share.
+    fn query(&self, namespace_id: &str, filter: &Filter) -> VisibilityQuery {
+        VisibilityQuery {
+            namespace_id: namespace_id.to_owned(),
+            query: filter.to_string(),
+            search_bytes: filter.search_bytes() as u64,
+            index_version: self.router.meta().cluster.index_version,
+            ..VisibilityQuery::default()
         }
-        match found {
-            Ok(Ok(Some(page))) => response::Kind::List(page),
-            Ok(Ok(None)) => self.router.not_leader(group_id),
-            Ok(Err(SearchError::Store(error))) => response::Kind::Failed(self.store.read_failed(&error)),
-            Ok(Err(error)) => response::Kind::Failed(unavailable(&error.to_string())),
-            Err(_) => response::Kind::Failed(reply::invalid_argument("invalid query")),
-        }
-    }
-}
-
-/// Returns the fields that all requests for `filter` share.
-fn query(namespace_id: &str, filter: &Filter) -> VisibilityQuery {
-    VisibilityQuery {
-        namespace_id: namespace_id.to_owned(),
-        query: filter.to_string(),
-        search_bytes: filter.search_bytes() as u64,
-        ..VisibilityQuery::default()
     }
 }
 
@@ -239,19 +234,6 @@ fn only_workflow_id(condition: &Condition) -> Option<&str> {
         Condition::And(all) => all.iter().find_map(only_workflow_id),
         Condition::Test(..) | Condition::Or(_) | Condition::Not(_) => None,
     }
-}
-
-/// Searches the requested slots that a group owns in `view`. Returns `None` if it does not own the first.
-fn search_owned(
-    view: &dyn Read,
-    group_id: u64,
-    filter: &Filter,
-    list: &VisibilityQuery,
-    time_max: Duration,
-) -> std::result::Result<Option<ListPage>, SearchError> {
-    let Some(owned) = owned_slots(view, group_id, list.slots.map(slots::of_message))? else { return Ok(None) };
-    let named = Some(slots::to_message(&owned));
-    Ok(Some(ListPage { slots: named, ..search(view, owned, filter, list, time_max)? }))
 }
 
 /// Runs a search, and records it under the name of Temporal's `operation`.
@@ -273,29 +255,70 @@ struct Merged {
     rows_max: usize,
     /// The rows in sort order, each with its size in bytes.
     rows: Vec<(list_page::Row, usize)>,
-    /// Set once a page was truncated because of its size. Rows after this sort key may be missing.
-    end: Option<Bytes>,
+    /// Rows after this sort key may be missing.
+    end: Option<(Bytes, End)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    /// The next row does not fit.
+    Truncated,
+    /// A shard has not searched any further.
+    Horizon,
 }
 
 impl Merged {
+    fn new(rows_max: u32) -> Self {
+        Self { rows_max: usize::try_from(rows_max).unwrap_or(usize::MAX), ..Self::default() }
+    }
+
+    fn bytes(&self) -> usize {
+        self.rows.iter().map(|(_, bytes)| bytes).sum()
+    }
+
     fn add(&mut self, page: ListPage) {
-        let cut_at = page.rows.last().filter(|_| page.is_truncated).map(|row| row.sort_key.clone());
-        self.end = self.end.take().into_iter().chain(cut_at).min();
+        let truncated =
+            page.rows.last().filter(|_| page.is_truncated).map(|row| (row.sort_key.clone(), End::Truncated));
+        let horizon = (!page.horizon.is_empty()).then_some((page.horizon, End::Horizon));
+        self.end = self.end.take().into_iter().chain(truncated).chain(horizon).min();
         self.rows.extend(page.rows.into_iter().map(|row| {
             let bytes = row.visibility.as_ref().map_or(0, |run| page_bytes(&row.sort_key, &run.encode_to_vec()));
             (row, bytes)
         }));
-        self.rows.retain(|(row, _)| self.end.as_ref().is_none_or(|end| row.sort_key <= *end));
+        self.trim();
+    }
+
+    /// Continues with the rows of the next round. A run that has closed meanwhile can be in both.
+    fn append(&mut self, mut next: Self) {
+        let run_id = |row: &list_page::Row| row.visibility.as_ref().map(|run| run.run_id.clone());
+        let known: BTreeSet<_> = self.rows.iter().map(|(row, _)| run_id(row)).collect();
+        next.rows.retain(|(row, _)| !known.contains(&run_id(row)));
+        self.rows.extend(next.rows);
+        self.end = next.end;
+        self.trim();
+    }
+
+    fn trim(&mut self) {
+        self.rows.retain(|(row, _)| self.end.as_ref().is_none_or(|(end, _)| row.sort_key <= *end));
         self.rows.sort_by(|(a, _), (b, _)| a.sort_key.cmp(&b.sort_key));
         self.rows.truncate(self.rows_max);
         let fitting = rows_in_page(&self.rows, |(_, bytes)| *bytes);
         if fitting < self.rows.len() {
             self.rows.truncate(fitting);
-            self.end = self.rows.last().map(|(row, _)| row.sort_key.clone());
+            self.end = self.rows.last().map(|(row, _)| (row.sort_key.clone(), End::Truncated));
         }
     }
-}
 
-async fn acquire_permit(permits: &Arc<Semaphore>, deadline: Instant) -> Option<OwnedSemaphorePermit> {
-    timeout_at(deadline, Arc::clone(permits).acquire_owned()).await.ok()?.ok()
+    /// Returns the sort key after which the search must continue to fill the page.
+    fn horizon(&self) -> Option<Bytes> {
+        let horizon = self.end.clone().filter(|(_, end)| *end == End::Horizon && self.rows.len() < self.rows_max);
+        horizon.map(|(key, _)| key)
+    }
+
+    fn into_page(self) -> ListPage {
+        let (horizon, is_truncated) =
+            (self.horizon().unwrap_or_default(), matches!(self.end, Some((_, End::Truncated))));
+        let rows = self.rows.into_iter().map(|(row, _)| row).collect();
+        ListPage { rows, is_truncated, horizon, ..ListPage::default() }
+    }
 }

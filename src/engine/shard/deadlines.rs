@@ -212,7 +212,14 @@ impl Deadlines {
         }
         if now + nanos(HORIZON / 3) >= self.horizon {
             self.horizon = now + nanos(HORIZON);
-            slots.extend(self.far.iter().filter(|(_, due)| **due < self.horizon).map(|(slot, _)| (*slot, None)));
+            for (slot, due) in self.far.iter().filter(|(_, due)| **due < self.horizon) {
+                // A scan from the slot's first key would pass the tombstones of all past deadlines.
+                let first = (due.saturating_sub(1), EntityKey::new("", ""));
+                slots
+                    .entry(*slot)
+                    .and_modify(|evicted| *evicted = evicted.take().min(Some(first.clone())))
+                    .or_insert(Some(first));
+            }
             self.far.retain(|_, due| *due >= self.horizon);
         }
         slots.extend(std::mem::take(&mut self.thawed).map(|slot| (slot, None)));
@@ -298,7 +305,8 @@ mod tests {
         assert_eq!(deadlines.next(), None);
         assert!(deadlines.next_scan(30 * SECOND).is_none());
         let Scan { slots, horizon, .. } = deadlines.next_scan(45 * SECOND).expect("the horizon is near");
-        assert_eq!((slots, horizon), ([(3, None)].into(), 105 * SECOND));
+        let before_far = (100 * SECOND - 1, EntityKey::new("", ""));
+        assert_eq!((slots, horizon), ([(3, Some(before_far))].into(), 105 * SECOND));
     }
 
     /// Rows are never deleted here, and hundreds are due at the same instant. Neither may prevent reading later rows.

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::actor::{Actor, Channels, SoftStarts};
+use super::backpressure::Backpressure;
 use super::due_calls::CallEpoch;
 use super::freshness::is_behind_fence;
 use super::mailbox::{Mailbox, reject};
@@ -34,7 +35,12 @@ pub struct Host {
 }
 
 /// Creates a replica's handle and the host that serves it.
-pub fn new(group: Group, ctx: Arc<ShardContext>, paused_at: Option<Instant>) -> (Shard, Host) {
+pub(super) fn new(
+    group: Group,
+    ctx: Arc<ShardContext>,
+    backpressure: Arc<Backpressure>,
+    paused_at: Option<Instant>,
+) -> (Shard, Host) {
     let mailbox = Mailbox::default();
     let reoffer = Arc::new(ReofferRequests::default());
     let split = Arc::new(SplitRequest::default());
@@ -46,6 +52,8 @@ pub fn new(group: Group, ctx: Arc<ShardContext>, paused_at: Option<Instant>) -> 
         group: group.clone(),
         mailbox: mailbox.clone(),
         memory: Arc::clone(&ctx.memory),
+        store: Arc::clone(&ctx.store),
+        backpressure,
         reoffer: Arc::clone(&reoffer),
         split: Arc::clone(&split),
         skips_time: ctx.test_clock.is_some(),

@@ -16,6 +16,7 @@
 mod actor;
 mod background;
 mod backlog;
+mod backpressure;
 mod cache;
 mod client;
 mod clock;
@@ -258,6 +259,8 @@ pub struct Shard {
     pub group: Group,
     mailbox: Mailbox,
     memory: Arc<Budget>,
+    store: Arc<dyn StateStore>,
+    backpressure: Arc<backpressure::Backpressure>,
     reoffer: Arc<reoffer::ReofferRequests>,
     split: Arc<split::SplitRequest>,
     skips_time: bool,
@@ -300,7 +303,13 @@ impl Shard {
     /// # Errors
     /// Any [`CallError`]. The state machine's rejections are replies, not errors.
     pub async fn call(&self, entity: EntityId, input: Input, deadline: Option<Instant>) -> Result<Reply, CallError> {
-        let (respond, reply) = self.responder(&entity, input_bytes(&input), Properties::of(&input).priority)?;
+        let (bytes, priority) = (input_bytes(&input), Properties::of(&input).priority);
+        let (respond, reply) = self.responder(&entity, bytes, priority)?;
+        let pressure = if priority == Priority::Start { self.store.pressure() } else { 0 };
+        if pressure > 0 && *self.leads.borrow() {
+            let turn = self.backpressure.admit(&entity.namespace_id, bytes, pressure, deadline);
+            tokio::time::sleep_until(turn.ok_or(CallError::Busy)?).await;
+        }
         let body = Body::Input { input: Box::new(input), respond: ReplyTo::Caller(respond) };
         self.send(entity, body, deadline)?;
         reply.await.unwrap_or(Err(CallError::Unknown))
@@ -425,13 +434,14 @@ fn input_bytes(input: &Input) -> usize {
 #[derive(Debug, Clone, Default)]
 pub struct Shards {
     by_group: Arc<RwLock<BTreeMap<u64, Shard>>>,
+    backpressure: Arc<backpressure::Backpressure>,
 }
 
 impl Shards {
     /// Registers a group's replica and spawns the task that runs its epochs.
     pub fn open(&self, group: Group, shard_context: &Arc<ShardContext>) -> Shard {
         let paused_at = self.by_group.read().values().find_map(|parent| parent.split.paused_for(group.id()));
-        let (shard, host) = host::new(group, Arc::clone(shard_context), paused_at);
+        let (shard, host) = host::new(group, Arc::clone(shard_context), Arc::clone(&self.backpressure), paused_at);
         self.by_group.write().insert(shard.group.id(), shard.clone());
         shard_context.tasks.spawn(host.run());
         shard

@@ -1,10 +1,11 @@
 //! Verifies a slot's visibility rows against the runs they describe. Backs `bristlecone visibility`.
 //!
 //! # Contract
-//! An audit reads one slot at a single point in time and changes nothing. A run's visibility rows are derived from the
-//! run alone, so any difference is a fault.
+//! An audit reads a part of one slot at a single point in time, and changes nothing. A run's visibility rows are derived
+//! from the run alone, so any difference is a fault. It visits the slot's rows in the order of their keys, so the next
+//! audit can continue at a key.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bristlecone_machine::{run_visibility, schedule_visibility};
@@ -15,22 +16,36 @@ use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot};
-use bristlecone_storage::state::{Direction, Error, Read};
+use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use bytes::Bytes;
 
 use super::index;
 use crate::loader::{self, LoadError};
 
-/// Maximum number of suspects per audit, and of stray index rows per suspect.
-const SUSPECTS_MAX: usize = 1_000;
+/// What an audit checks.
+#[derive(Debug, Clone)]
+pub struct Scope {
+    /// The ids of all namespaces.
+    pub namespaces: Vec<String>,
+    /// The id of the only namespace to check, or empty for all.
+    pub only: String,
+    /// Index rows above this version may be missing.
+    pub index_version: u32,
+    /// The audit ends after visiting this many rows. A namespace's counters in the slot are checked as a whole.
+    pub rows_max: usize,
+}
 
-/// The result of auditing one slot.
+/// The result of an audit.
 #[derive(Debug, Default, PartialEq)]
 pub struct Audit {
     /// Number of runs checked, and of faults by kind.
     pub faults: VisibilityFaults,
-    /// The runs to reindex. Limited to 1,000, so audit again after reindexing them.
+    /// The runs to reindex.
     pub suspects: Vec<Suspect>,
+    /// The ids of the namespaces whose counters disagree with their records.
+    pub miscounted: Vec<String>,
+    /// The first key that was not checked, or `None` if the audit reached the end of its range.
+    pub next: Option<Bytes>,
 }
 
 /// A run or schedule whose visibility rows need reindexing.
@@ -46,24 +61,39 @@ pub struct Suspect {
     pub strays: Vec<Bytes>,
 }
 
-/// Audits one slot. `namespaces` holds the ids of all namespaces; a non-empty `only` restricts the audit to one.
+/// Audits the rows in `range`, which is a part of `slot`.
 ///
 /// # Errors
 /// Fails if the store cannot be read. Corrupt runs are counted as `unreadable` instead.
-pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> Result<Audit, Error> {
-    let mut auditor =
-        Auditor { rows, slot, namespaces, only, faults: VisibilityFaults::default(), suspects: BTreeMap::new() };
-    let mut counts = BTreeMap::new();
-    for entity in auditor.schedules()? {
-        auditor.check_schedule(&entity, &mut counts)?;
+pub fn audit(rows: &dyn Read, slot: Slot, range: &KeyRange, scope: &Scope) -> Result<Audit, Error> {
+    let mut tables = vec![(keys::runs(slot), "")];
+    for id in scope.namespaces.iter().filter(|id| scope.only.is_empty() || **id == scope.only) {
+        let of_namespace = [keys::entities_of_namespace, keys::visibility, keys::indexes, keys::run_counts];
+        tables.extend(of_namespace.map(|table| (table(slot, id), id.as_str())));
     }
-    for run_id in auditor.runs()? {
-        auditor.check_run(&run_id, &mut counts)?;
-    }
-    for namespace_id in auditor.wanted() {
-        auditor.check_records(namespace_id)?;
-        auditor.check_index(namespace_id)?;
-        auditor.check_counts(namespace_id, &counts)?;
+    tables.sort_by(|(a, _), (b, _)| a.start.cmp(&b.start));
+    let mut auditor = Auditor { rows, slot, scope, faults: VisibilityFaults::default(), suspects: BTreeMap::new() };
+    let (mut left, mut miscounted, mut next) = (scope.rows_max, Vec::new(), None);
+    for (table, namespace_id) in tables.into_iter().filter(|(table, _)| table.overlaps(range)) {
+        if table == keys::run_counts(slot, namespace_id) {
+            let (wrong, records) = wrong_counts(rows, slot, namespace_id)?;
+            auditor.faults.miscounted += wrong.len() as u64;
+            miscounted.extend((!wrong.is_empty()).then(|| namespace_id.to_owned()));
+            left = left.saturating_sub(records);
+            next = (left == 0).then_some(table.end);
+        } else {
+            let mut found = Vec::new();
+            rows.scan(&table.within(range), Direction::Forward, &mut |key, _| {
+                found.push(Bytes::copy_from_slice(key));
+                if found.len() > left { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            next = if found.len() > left { found.pop() } else { None };
+            left -= found.len();
+            found.iter().try_for_each(|key| auditor.check(namespace_id, key))?;
+        }
+        if next.is_some() {
+            break;
+        }
     }
     let Auditor { faults, suspects, .. } = auditor;
     let suspects = suspects.into_iter().map(|((namespace_id, run_id), (workflow_id, strays))| Suspect {
@@ -72,7 +102,7 @@ pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> 
         run_id,
         strays,
     });
-    Ok(Audit { faults, suspects: suspects.collect() })
+    Ok(Audit { faults, suspects: suspects.collect(), miscounted, next })
 }
 
 /// Computes the visibility record that a run or schedule should have, or `None` if `entity` has no such run.
@@ -102,19 +132,21 @@ pub fn record(rows: &dyn Read, slot: Slot, namespace_id: &str, run_id: &str) -> 
 /// Run counts by encoded counter key.
 pub type Counts = BTreeMap<Vec<u8>, i64>;
 
-/// Adds a run to `counts`.
-pub fn count(counts: &mut Counts, slot: Slot, namespace_id: &str, listed: &Visibility) {
-    *counts.entry(index::counter(namespace_id, listed).encode(slot)).or_default() += 1;
-}
-
-/// Returns the namespace's counters that differ from `counts`, each with its correct value.
+/// Returns the namespace's counters that disagree with its records, each with its correct value, and the number of
+/// those records.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
-pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str, counts: &Counts) -> Result<Counts, Error> {
+pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<(Counts, usize), Error> {
+    let (mut wrong, mut records) = (Counts::new(), 0);
+    rows.scan(&keys::visibility(slot, namespace_id), Direction::Forward, &mut |_, record| {
+        if let Ok(record) = Visibility::decode(record) {
+            *wrong.entry(index::counter(namespace_id, &record).encode(slot)).or_default() += 1;
+        }
+        records += 1;
+        ControlFlow::Continue(())
+    })?;
     let range = keys::run_counts(slot, namespace_id);
-    let mut wrong: Counts =
-        counts.iter().filter(|(key, _)| range.contains(key)).map(|(k, n)| (k.clone(), *n)).collect();
     rows.scan(&range, Direction::Forward, &mut |key, value| {
         let stored = value.try_into().map_or(i64::MIN, i64::from_le_bytes);
         if stored == wrong.get(key).copied().unwrap_or(0) {
@@ -124,70 +156,46 @@ pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str, counts: &Co
         }
         ControlFlow::Continue(())
     })?;
-    Ok(wrong)
+    Ok((wrong, records))
 }
 
 struct Auditor<'a> {
     rows: &'a dyn Read,
     slot: Slot,
-    namespaces: &'a [String],
-    only: &'a str,
+    scope: &'a Scope,
     faults: VisibilityFaults,
     /// The workflow id and possibly stale index keys, by namespace id and run id.
     suspects: BTreeMap<(String, String), (String, Vec<Bytes>)>,
 }
 
-impl<'a> Auditor<'a> {
-    fn wanted(&self) -> impl Iterator<Item = &'a str> + use<'a> {
-        let only = self.only;
-        self.namespaces.iter().map(String::as_str).filter(move |id| only.is_empty() || *id == only)
+impl Auditor<'_> {
+    /// Checks the row `key`, which belongs to `namespace_id` unless it is a run's.
+    fn check(&mut self, namespace_id: &str, key: &[u8]) -> Result<(), Error> {
+        match Key::parse(key).map(|(_, row)| row) {
+            Ok(Key::Entity { workflow, row: EntityRow::Schedule, .. }) => {
+                self.check_schedule(&entity_id(namespace_id, &workflow))
+            }
+            Ok(Key::Run { run, row: RunRow::Head }) => self.check_run(&run.to_string()),
+            Ok(Key::Visibility { run, .. }) => self.check_record(namespace_id, &run.to_string()),
+            Ok(row @ Key::Index { .. }) => self.check_index_row(namespace_id, &row, key),
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     fn suspect(&mut self, namespace_id: &str, workflow_id: &str, run_id: &str, stray: Option<&[u8]>) {
-        let key = (namespace_id.to_owned(), run_id.to_owned());
-        if self.suspects.len() >= SUSPECTS_MAX && !self.suspects.contains_key(&key) {
-            return;
-        }
-        let (known, strays) = self.suspects.entry(key).or_default();
+        let (known, strays) = self.suspects.entry((namespace_id.to_owned(), run_id.to_owned())).or_default();
         if known.is_empty() {
             workflow_id.clone_into(known);
         }
-        if strays.len() < SUSPECTS_MAX {
-            strays.extend(stray.map(Bytes::copy_from_slice));
-        }
+        strays.extend(stray.map(Bytes::copy_from_slice));
     }
 
-    fn runs(&self) -> Result<BTreeSet<String>, Error> {
-        let mut runs = BTreeSet::new();
-        self.rows.scan(&keys::runs(self.slot), Direction::Forward, &mut |key, _| {
-            if let Ok((_, Key::Run { run, row: RunRow::Head })) = Key::parse(key) {
-                runs.insert(run.to_string());
-            }
-            ControlFlow::Continue(())
-        })?;
-        Ok(runs)
-    }
-
-    fn schedules(&self) -> Result<Vec<EntityId>, Error> {
-        let mut entities = Vec::new();
-        for namespace_id in self.wanted() {
-            let range = keys::entities_of_namespace(self.slot, namespace_id);
-            self.rows.scan(&range, Direction::Forward, &mut |key, _| {
-                if let Ok((_, Key::Entity { workflow, row: EntityRow::Schedule, .. })) = Key::parse(key) {
-                    entities.push(entity_id(namespace_id, &workflow));
-                }
-                ControlFlow::Continue(())
-            })?;
-        }
-        Ok(entities)
-    }
-
-    fn check_schedule(&mut self, entity: &EntityId, counts: &mut Counts) -> Result<(), Error> {
+    fn check_schedule(&mut self, entity: &EntityId) -> Result<(), Error> {
         match loader::entity(self.rows, self.slot, entity) {
             Ok(loaded) => {
                 if let Some(schedule) = loaded.schedule {
                     let listed = schedule_visibility(entity, &schedule);
-                    self.check_rows(entity, &listed, counts)?;
+                    self.check_rows(entity, &listed)?;
                 }
                 Ok(())
             }
@@ -199,17 +207,17 @@ impl<'a> Auditor<'a> {
         }
     }
 
-    fn check_run(&mut self, run_id: &str, counts: &mut Counts) -> Result<(), Error> {
+    fn check_run(&mut self, run_id: &str) -> Result<(), Error> {
         let Some(entity) = self.owner(run_id)? else {
-            self.faults.unreadable += u64::from(self.only.is_empty());
+            self.faults.unreadable += u64::from(self.scope.only.is_empty());
             return Ok(());
         };
-        if !self.only.is_empty() && entity.namespace_id != self.only {
+        if !self.scope.only.is_empty() && entity.namespace_id != self.scope.only {
             return Ok(());
         }
         match loader::run_in_any_namespace(self.rows, self.slot, &entity, run_id) {
             Ok(Some((run, _))) if run.head.is_staged => Ok(()),
-            Ok(Some((run, _))) => self.check_rows(&entity, &run_visibility(&entity, &run), counts),
+            Ok(Some((run, _))) => self.check_rows(&entity, &run_visibility(&entity, &run)),
             Err(LoadError::Store(error)) => Err(error),
             Ok(None) | Err(LoadError::Corrupt(_)) => {
                 self.faults.unreadable += 1;
@@ -231,7 +239,7 @@ impl<'a> Auditor<'a> {
         if let Some(head) = head {
             return Ok(Some(entity_id(&head.namespace_id, &workflow_id)));
         }
-        for entity in self.namespaces.iter().map(|namespace_id| entity_id(namespace_id, &workflow_id)) {
+        for entity in self.scope.namespaces.iter().map(|namespace_id| entity_id(namespace_id, &workflow_id)) {
             if loader::owns(self.rows, self.slot, &entity, run_id)? {
                 return Ok(Some(entity));
             }
@@ -240,10 +248,9 @@ impl<'a> Auditor<'a> {
     }
 
     /// Compares the stored record and index rows of a run or schedule with the expected ones.
-    fn check_rows(&mut self, entity: &EntityId, listed: &Visibility, counts: &mut Counts) -> Result<(), Error> {
+    fn check_rows(&mut self, entity: &EntityId, listed: &Visibility) -> Result<(), Error> {
         let EntityId { namespace_id, encoded_id: workflow_id, .. } = entity;
         self.faults.checked += 1;
-        count(counts, self.slot, namespace_id, listed);
         let stored = record(self.rows, self.slot, namespace_id, &listed.run_id)?;
         let mut wrong = true;
         match &stored {
@@ -251,8 +258,8 @@ impl<'a> Auditor<'a> {
             Some(stored) if stored != listed => self.faults.different += 1,
             Some(_) => wrong = false,
         }
-        let index: Vec<Vec<u8>> =
-            index::index_rows(namespace_id, &listed.run_id, listed).iter().map(|row| row.encode(self.slot)).collect();
+        let index = index::index_rows_up_to(self.scope.index_version, namespace_id, &listed.run_id, listed);
+        let index: Vec<Vec<u8>> = index.iter().map(|row| row.encode(self.slot)).collect();
         let keys: Vec<&[u8]> = index.iter().map(Vec::as_slice).collect();
         if self.rows.multi_get(&keys)?.iter().any(Option::is_none) {
             self.faults.unindexed += 1;
@@ -264,71 +271,29 @@ impl<'a> Auditor<'a> {
         Ok(())
     }
 
-    /// Finds visibility records whose run does not exist.
-    fn check_records(&mut self, namespace_id: &str) -> Result<(), Error> {
-        let mut records = Vec::new();
-        self.rows.scan(&keys::visibility(self.slot, namespace_id), Direction::Forward, &mut |key, value| {
-            if let Ok((_, Key::Visibility { run, .. })) = Key::parse(key) {
-                let workflow_id = Visibility::decode(value).map(|record| record.workflow_id).unwrap_or_default();
-                records.push((workflow_id, run.to_string()));
+    /// Finds a visibility record whose run does not exist.
+    fn check_record(&mut self, namespace_id: &str, run_id: &str) -> Result<(), Error> {
+        let workflow_id = record(self.rows, self.slot, namespace_id, run_id)?.unwrap_or_default().workflow_id;
+        match expected(self.rows, self.slot, &entity_id(namespace_id, &workflow_id), run_id) {
+            Ok(Some(_)) | Err(LoadError::Corrupt(_)) => {}
+            Ok(None) => {
+                self.faults.superfluous += 1;
+                self.suspect(namespace_id, &workflow_id, run_id, None);
             }
-            ControlFlow::Continue(())
-        })?;
-        for (workflow_id, run_id) in records {
-            match expected(self.rows, self.slot, &entity_id(namespace_id, &workflow_id), &run_id) {
-                Ok(Some(_)) | Err(LoadError::Corrupt(_)) => {}
-                Ok(None) => {
-                    self.faults.superfluous += 1;
-                    self.suspect(namespace_id, &workflow_id, &run_id, None);
-                }
-                Err(LoadError::Store(error)) => return Err(error),
-            }
+            Err(LoadError::Store(error)) => return Err(error),
         }
         Ok(())
     }
 
-    /// Finds index rows that do not match their run's record.
-    fn check_index(&mut self, namespace_id: &str) -> Result<(), Error> {
-        let mut strays = Vec::new();
-        let mut failed = None;
-        let all = keys::indexes(self.slot, namespace_id);
-        self.rows.scan(&all, Direction::Forward, &mut |key, _| {
-            match self.stray(namespace_id, key) {
-                Ok(Some(stray)) => strays.push((stray, Bytes::copy_from_slice(key))),
-                Ok(None) => {}
-                Err(error) => failed = Some(error),
-            }
-            if failed.is_none() && strays.len() < SUSPECTS_MAX {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        })?;
-        if let Some(error) = failed {
-            return Err(error);
-        }
-        for ((workflow_id, run_id), key) in strays {
-            self.faults.misindexed += 1;
-            self.suspect(namespace_id, &workflow_id, &run_id, Some(&key));
-        }
-        Ok(())
-    }
-
-    /// Returns the workflow id and run id of an index row that should not exist according to the run's record.
-    fn stray(&self, namespace_id: &str, key: &[u8]) -> Result<Option<(String, String)>, Error> {
-        let Ok((_, row)) = Key::parse(key) else { return Ok(None) };
-        let Key::Index { run, .. } = &row else { return Ok(None) };
+    /// Finds an index row that should not exist according to its run's record.
+    fn check_index_row(&mut self, namespace_id: &str, row: &Key<'_>, key: &[u8]) -> Result<(), Error> {
+        let Key::Index { run, .. } = row else { return Ok(()) };
         let run_id = run.to_string();
-        let Some(record) = record(self.rows, self.slot, namespace_id, &run_id)? else {
-            return Ok(Some((String::new(), run_id)));
-        };
-        let is_expected = index::index_rows(namespace_id, &run_id, &record).contains(&row);
-        Ok((!is_expected).then_some((record.workflow_id, run_id)))
-    }
-
-    fn check_counts(&mut self, namespace_id: &str, counts: &Counts) -> Result<(), Error> {
-        let wrong = wrong_counts(self.rows, self.slot, namespace_id, counts)?;
-        self.faults.miscounted += wrong.len() as u64;
+        let record = record(self.rows, self.slot, namespace_id, &run_id)?;
+        if record.as_ref().is_none_or(|record| !index::index_rows(namespace_id, &run_id, record).contains(row)) {
+            self.faults.misindexed += 1;
+            self.suspect(namespace_id, &record.unwrap_or_default().workflow_id, &run_id, Some(key));
+        }
         Ok(())
     }
 }

@@ -6,8 +6,12 @@
 //! - Every run is in the "all", workflow type and workflow id indexes.
 //! - A closed run is also indexed by status, once in the default order and once by start time. (Open runs already sort
 //!   by start time.)
-//! - A child is indexed by its parent's and its root's workflow id.
+//! - A child is indexed by its parent's and its root's ids.
+//! - The other system attributes have a row if they are set. The execution time has one only if it is not the start
+//!   time, and the status of an open run only if it is Paused.
 //! - Each search attribute value has an index row; a text value has one per word.
+//!
+//! A row that older data lacks needs a new [`INDEX_VERSION`], so that no search relies on it before it is built.
 //!
 //! A counter holds the number of runs in a slot with a given namespace division, status and workflow type.
 
@@ -18,8 +22,10 @@ use bristlecone_machine::time::nanos;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::Payload;
-use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
-use bristlecone_query::{NAMESPACE_DIVISION, STUCK, Value, decode_payload, index_value, words};
+use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
+use bristlecone_query::{
+    INDEX_VERSION, NAMESPACE_DIVISION, STUCK, Value, declared_type, decode_payload, index_value, system_values, words,
+};
 use bristlecone_storage::planted;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Attribute, Id, IndexValue, Key, OPEN, Slot, Text};
@@ -77,8 +83,39 @@ pub fn order_of(run: &Visibility) -> (Reverse<i64>, Reverse<i64>) {
     (close, Reverse(run.start_time.as_ref().map_or(0, nanos)))
 }
 
+/// Returns the index of a search attribute.
+pub fn attribute(name: &str) -> Attribute<'_> {
+    match name {
+        "WorkflowId" => Attribute::WorkflowId,
+        "WorkflowType" => Attribute::WorkflowType,
+        "TaskQueue" => Attribute::TaskQueue,
+        "ExecutionStatus" => Attribute::ExecutionStatus,
+        "ExecutionTime" => Attribute::ExecutionTime,
+        "HistoryLength" => Attribute::HistoryLength,
+        "HistorySizeBytes" => Attribute::HistorySizeBytes,
+        "StateTransitionCount" => Attribute::StateTransitionCount,
+        "ExecutionDuration" => Attribute::ExecutionDuration,
+        "ParentWorkflowId" => Attribute::ParentWorkflowId,
+        "ParentRunId" => Attribute::ParentRunId,
+        "RootWorkflowId" => Attribute::RootWorkflowId,
+        "RootRunId" => Attribute::RootRunId,
+        "TemporalPriorityKey" => Attribute::PriorityKey,
+        name => Attribute::Named { name: Text::from(name) },
+    }
+}
+
 /// Returns the keys of all index rows of a run.
 pub fn index_rows<'a>(namespace_id: &'a str, run_id: &'a str, run: &'a Visibility) -> BTreeSet<Key<'a>> {
+    index_rows_up_to(INDEX_VERSION, namespace_id, run_id, run)
+}
+
+/// Returns the keys of a run's rows in the indexes up to `version`.
+pub fn index_rows_up_to<'a>(
+    version: u32,
+    namespace_id: &'a str,
+    run_id: &'a str,
+    run: &'a Visibility,
+) -> BTreeSet<Key<'a>> {
     let (close, start) = order_of(run);
     let row = |attribute, value| Key::Index {
         namespace: Id::new(namespace_id),
@@ -121,18 +158,39 @@ pub fn index_rows<'a>(namespace_id: &'a str, run_id: &'a str, run: &'a Visibilit
         rows.insert(row(Attribute::RootWorkflowId, keyword(&run.root_workflow_id)));
     }
     for (name, payload) in run.search_attributes.iter().flat_map(|attributes| &attributes.indexed_fields) {
-        let values = index_values(payload).into_iter();
+        let (values, has_several) = index_values(payload);
+        let values = values.into_iter().chain((has_several && version >= 1).then_some(IndexValue::Absent));
         rows.extend(values.map(|value| row(Attribute::Named { name: Text::from(name) }, value)));
+    }
+    if version >= 1 {
+        let names = [
+            ("TaskQueue", true),
+            ("ParentRunId", true),
+            ("TemporalPriorityKey", true),
+            ("ExecutionDuration", true),
+            ("HistoryLength", true),
+            ("HistorySizeBytes", true),
+            ("StateTransitionCount", true),
+            ("ExecutionTime", run.execution_time.is_some_and(|time| Some(time) != run.start_time)),
+            ("RootRunId", !run.root_run_id.is_empty() && run.root_run_id != run.run_id),
+            ("ExecutionStatus", run.status() == Status::Paused),
+        ];
+        for (name, _) in names.into_iter().filter(|(_, is_indexed)| *is_indexed) {
+            rows.extend(system_values(name, run).into_iter().map(|value| row(attribute(name), index_value(value))));
+        }
     }
     rows
 }
 
-/// Returns the index values of a search attribute. An untyped payload is indexed under every type that it decodes as.
-fn index_values(payload: &Payload) -> Vec<IndexValue<'static>> {
-    let named = payload.metadata.get("type").and_then(|name| kind(name));
+/// Returns the index values of a search attribute, and whether it has several although its type is not a list. An
+/// untyped payload is indexed under every type that it decodes as.
+fn index_values(payload: &Payload) -> (Vec<IndexValue<'static>>, bool) {
+    let named = declared_type(payload);
     let kinds = named.as_ref().map_or(&KINDS[..], std::slice::from_ref);
+    let mut has_several = false;
     let of = |kind: &Kind| -> Vec<IndexValue<'static>> {
         let values = decode_payload(payload, *kind);
+        has_several |= values.len() > 1 && !matches!(kind, Kind::Text | Kind::KeywordList);
         if *kind != Kind::Text {
             return values.into_iter().map(index_value).collect();
         }
@@ -142,24 +200,12 @@ fn index_values(payload: &Payload) -> Vec<IndexValue<'static>> {
         });
         texts.flatten().map(|word| IndexValue::Word { value: word.into() }).collect()
     };
-    kinds.iter().flat_map(of).collect()
+    let values = kinds.iter().flat_map(of).collect();
+    (values, has_several)
 }
 
 /// The types tried for an untyped payload. A keyword list is indexed as its individual keywords.
 const KINDS: [Kind; 6] = [Kind::Text, Kind::Keyword, Kind::Int, Kind::Double, Kind::Bool, Kind::Datetime];
-
-fn kind(name: &[u8]) -> Option<Kind> {
-    match name {
-        b"Text" => Some(Kind::Text),
-        b"Keyword" => Some(Kind::Keyword),
-        b"KeywordList" => Some(Kind::KeywordList),
-        b"Int" => Some(Kind::Int),
-        b"Double" => Some(Kind::Double),
-        b"Bool" => Some(Kind::Bool),
-        b"Datetime" => Some(Kind::Datetime),
-        _ => None,
-    }
-}
 
 /// Returns the key of the counter that includes this run.
 pub fn counter<'a>(namespace_id: &'a str, run: &'a Visibility) -> Key<'a> {

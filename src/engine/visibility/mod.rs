@@ -9,6 +9,6 @@ pub(crate) mod index;
 pub(crate) mod reindex;
 mod search;
 
-pub use audit::{Audit, Suspect, audit};
+pub use audit::{Audit, Scope, Suspect, audit};
 pub use reindex::{RECORDS_MAX as REINDEX_RECORDS_MAX, Reindex};
-pub use search::{SearchError, add_to_group, page_bytes, rows_in_page, search};
+pub use search::{Limit, SearchError, ShardSearch, Slice, add_to_group, page_bytes, rows_in_page};

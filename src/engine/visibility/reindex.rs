@@ -4,15 +4,12 @@
 //! A reindex reads the store directly, so the caller must have no unapplied writes; otherwise the reindex could undo
 //! them. Reindexes are idempotent.
 
-use std::ops::ControlFlow;
-
-use bristlecone_proto::Message;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::record::Visibility;
-use bristlecone_storage::state::keys::{self, Id, Key, Slot};
-use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read};
+use bristlecone_storage::state::keys::{Id, Key, Slot};
+use bristlecone_storage::state::{BatchBuilder, Error, KeyRange, Read};
 
-use super::audit::{self, Counts, Suspect};
+use super::audit::{self, Suspect};
 use super::index;
 use crate::loader::LoadError;
 use crate::put_row::PutRow;
@@ -80,14 +77,7 @@ pub fn record(rows: &dyn Read, slot: Slot, suspect: &Suspect, batch: &mut BatchB
 /// # Errors
 /// Fails if the store cannot be read.
 pub fn counts(rows: &dyn Read, slot: Slot, namespace_id: &str, batch: &mut BatchBuilder) -> Result<(), Error> {
-    let mut counts = Counts::new();
-    rows.scan(&keys::visibility(slot, namespace_id), Direction::Forward, &mut |_, record| {
-        if let Ok(record) = Visibility::decode(record) {
-            audit::count(&mut counts, slot, namespace_id, &record);
-        }
-        ControlFlow::Continue(())
-    })?;
-    for (key, runs) in audit::wrong_counts(rows, slot, namespace_id, &counts)? {
+    for (key, runs) in audit::wrong_counts(rows, slot, namespace_id)?.0 {
         match runs {
             0 => batch.delete(&key),
             runs => batch.put(&key, &runs.to_le_bytes()),

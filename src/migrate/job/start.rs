@@ -4,6 +4,7 @@ use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Migration, Options, Phase, StartMigrationRequest};
+use bristlecone_proto::node::list_remains;
 use bristlecone_proto::node::migration_change::{Begin, Kind};
 use bristlecone_proto::node::{DeleteNamespace, meta_call};
 use bristlecone_proto::record::{FormerNamespace, Namespace};
@@ -114,7 +115,6 @@ impl Context {
 
     /// Returns whether a namespace has no run and no schedule.
     async fn is_empty(&self, namespace_id: &str, deadline: Instant) -> Result<bool, Rejection> {
-        let remains = self.data.remains(namespace_id, 1, deadline).await?;
-        Ok(remains.items.iter().all(|item| item.run_id.is_empty()))
+        self.data.is_empty(namespace_id, list_remains::Table::Runs, deadline).await
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! The metadata leader asks all shards what they still store of a deleted namespace and removes it, until nothing is
-//! left. Then it removes the namespace's record. All progress can be rediscovered from the shards, so a new leader
-//! resumes where the previous one stopped.
+//! left. Then it removes the namespace's record. Each page continues where the last one ended, and the namespaces take
+//! turns, one page each. A new leader begins at the first slot again, and finds only what is left.
 //!
 //! | Step | Reason |
 //! | --- | --- |
@@ -13,17 +13,18 @@
 //! | Purge entities without runs, once their outboxes are empty | Other entities may be waiting for those messages |
 //! | Remove the namespace's record | The namespace's id is needed until its last row is gone |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::node_health::Clocks;
 use bristlecone_engine::metadata::Meta;
 use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
-use bristlecone_engine::routing::{NamespaceData, Result, Router};
+use bristlecone_engine::routing::{NamespaceData, Result, Router, Sweep};
 use bristlecone_machine::time::{duration_nanos, nanos};
 use bristlecone_proto::entity::{EntityId, PurgeEntity, Rejection};
 use bristlecone_proto::migration::Phase;
+use bristlecone_proto::node::list_remains::Table;
 use bristlecone_proto::node::{meta_call, remains};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -49,36 +50,66 @@ pub struct NamespaceDeletion {
     data: Arc<NamespaceData>,
     clock: Arc<dyn Clock>,
     clocks: Arc<Clocks>,
-    /// The ids of the namespaces whose shards are fenced.
-    fenced: BTreeSet<String>,
-    /// When each namespace, by id, was first seen without runs.
-    without_runs: BTreeMap<String, Instant>,
+    /// The namespaces whose shards are fenced, by id.
+    unfinished: BTreeMap<String, Progress>,
+}
+
+#[derive(Debug)]
+struct Progress {
+    sweep: Sweep,
+    /// Whether the sweep has found anything.
+    has_found: bool,
+    /// When the namespace was first seen without runs.
+    without_runs_since: Option<Instant>,
 }
 
 impl LeaderJob for NamespaceDeletion {
     const JOB: Job = Job::NamespaceDeletion;
 
+    /// Deletes until every namespace is finished, has to wait, or has failed.
     async fn pass(&mut self) -> Outcome {
-        let view = self.meta.view();
-        let deleted: Vec<record::Namespace> =
-            view.namespaces().filter(|entry| is_deleted(&entry.record)).map(|entry| entry.record.clone()).collect();
-        self.without_runs.retain(|id, _| deleted.iter().any(|namespace| namespace.id == *id));
-        self.fenced.retain(|id| deleted.iter().any(|namespace| namespace.id == *id));
-        let mut outcome = Ok(());
-        for namespace in &deleted {
-            let describe = |rejection: Rejection| format!("namespace {}: {}", namespace.name, rejection.message);
-            if namespace.former.is_some() {
-                outcome = outcome.and(self.close_undelete_window(namespace.clone()).await.map_err(describe));
-                continue;
+        // The namespaces that wait or have failed, by id, each with the time of its next turn and its outcome.
+        let mut resting: BTreeMap<String, (Instant, Outcome)> = BTreeMap::new();
+        loop {
+            let (view, mut shown) = (self.meta.view(), Vec::new());
+            let deleted: Vec<_> = view.namespaces().filter(|entry| is_deleted(&entry.record)).collect();
+            let is_listed = |id: &String| deleted.iter().any(|entry| entry.record.id == *id);
+            self.unfinished.retain(|id, _| is_listed(id));
+            resting.retain(|id, (until, _)| is_listed(id) && Instant::now() < *until);
+            for namespace in deleted.iter().map(|entry| &entry.record) {
+                if resting.contains_key(&namespace.id) {
+                    continue;
+                }
+                let describe = |rejection: Rejection| format!("namespace {}: {}", namespace.name, rejection.message);
+                let continues = if namespace.former.is_some() {
+                    self.close_undelete_window(namespace).await.map(|()| false)
+                } else {
+                    let mut progress = match self.unfinished.remove(&namespace.id) {
+                        Some(progress) => progress,
+                        // A failure postpones the other namespaces too, because they need the same shards.
+                        None => self.begin(namespace).await.map_err(describe)?,
+                    };
+                    let continues = self.delete_page(namespace, &mut progress).await;
+                    if progress.has_found && progress.sweep.table() == Table::Runs {
+                        shown.push(format!("{}: {} %", namespace.name, progress.sweep.percent()));
+                    }
+                    self.unfinished.insert(namespace.id.clone(), progress);
+                    continues
+                };
+                if !matches!(continues, Ok(true)) {
+                    let outcome = continues.map(drop).map_err(describe);
+                    resting.insert(namespace.id.clone(), (Instant::now() + PASS_INTERVAL, outcome));
+                }
             }
-            if !self.fenced.contains(&namespace.id) {
-                // A failure postpones the other namespaces too, because they need the same shards.
-                self.data.fence_shards(&namespace.id, call_deadline()).await.map_err(describe)?;
-                self.fenced.insert(namespace.id.clone());
+            self.meta.jobs().set_progress(Self::JOB, &shown.join(", "));
+            let outcome = resting.values().try_for_each(|(_, outcome)| outcome.clone());
+            if resting.len() == deleted.len() {
+                return outcome;
             }
-            outcome = outcome.and(self.delete_pages(namespace).await.map_err(describe));
+            if outcome.is_err() {
+                self.meta.jobs().record(Self::JOB, outcome);
+            }
         }
-        outcome
     }
 
     async fn wait(&mut self) {
@@ -86,8 +117,7 @@ impl LeaderJob for NamespaceDeletion {
     }
 
     fn reset(&mut self) {
-        self.fenced.clear();
-        self.without_runs.clear();
+        self.unfinished.clear();
     }
 }
 
@@ -101,50 +131,67 @@ impl NamespaceDeletion {
         clock: Arc<dyn Clock>,
         clocks: Arc<Clocks>,
     ) -> Self {
-        Self { meta, router, data, clock, clocks, fenced: BTreeSet::new(), without_runs: BTreeMap::new() }
+        Self { meta, router, data, clock, clocks, unfinished: BTreeMap::new() }
     }
 
     /// Makes a deletion final once its delay has passed. The write is rejected if the namespace has changed meanwhile.
-    async fn close_undelete_window(&self, namespace: record::Namespace) -> Result<()> {
+    async fn close_undelete_window(&self, namespace: &record::Namespace) -> Result<()> {
         let deleted = namespace.deleted.as_ref().map_or(0, nanos);
         let until = deleted.saturating_add(duration_nanos(namespace.delete_delay.as_ref()));
         if self.clock.wall() < until || !self.clocks.is_trusted() {
             return Ok(());
         }
-        let finalize = meta_call::Kind::PutNamespace(record::Namespace { former: None, ..namespace });
+        let finalize = meta_call::Kind::PutNamespace(record::Namespace { former: None, ..namespace.clone() });
         self.meta.call(finalize, call_deadline()).await.map(drop)
     }
 
-    /// Deletes as much of a namespace's data as is possible now.
-    async fn delete_pages(&mut self, namespace: &record::Namespace) -> Result<()> {
-        while self.delete_page(namespace).await? {}
-        Ok(())
+    async fn begin(&self, namespace: &record::Namespace) -> Result<Progress> {
+        self.data.fence_shards(&namespace.id, call_deadline()).await?;
+        Ok(Progress { sweep: Sweep::new(Table::Runs), has_found: false, without_runs_since: None })
     }
 
     /// Deletes one page of a namespace's data. Returns whether to continue with the next page immediately.
-    async fn delete_page(&mut self, namespace: &record::Namespace) -> Result<bool> {
-        let left = self.data.remains(&namespace.id, PAGE_SIZE, call_deadline()).await?;
-        let (runs, entities): (Vec<_>, Vec<_>) = left.items.into_iter().partition(|item| !item.run_id.is_empty());
-        if !runs.is_empty() {
-            self.without_runs.remove(&namespace.id);
-            return self.remove(namespace, runs).await;
-        }
-        let since = *self.without_runs.entry(namespace.id.clone()).or_insert_with(Instant::now);
-        if left.row_count > 0 {
-            if !left.has_outbox_rows || since.elapsed() > OUTBOX_GRACE {
-                return self.remove(namespace, entities).await;
+    async fn delete_page(&self, namespace: &record::Namespace, progress: &mut Progress) -> Result<bool> {
+        let table = progress.sweep.table();
+        let limit = if table == Table::Outbox { 1 } else { PAGE_SIZE };
+        if !progress.sweep.is_finished() {
+            let items = self.data.next_remains(&namespace.id, &mut progress.sweep, limit, call_deadline()).await?;
+            progress.has_found |= !items.is_empty();
+            if table != Table::Outbox {
+                self.remove(namespace, items).await?;
             }
-            return Ok(false);
+            let is_decided = progress.sweep.is_finished() || (table == Table::Outbox && progress.has_found);
+            if !is_decided {
+                return Ok(true);
+            }
         }
-        self.meta.call(meta_call::Kind::RemoveNamespace(namespace.id.clone()), call_deadline()).await?;
-        if self.meta.view().namespace_by_id(&namespace.id).is_none() {
-            tracing::info!(namespace = namespace.name, "namespace removal completed");
-        }
-        Ok(false)
+        // Only a sweep that finds nothing shows that all removals have succeeded.
+        let (next, continues) = match (table, progress.has_found) {
+            (Table::Runs | Table::Entities, true) => (Table::Runs, true),
+            (Table::Runs, false) => {
+                progress.without_runs_since.get_or_insert_with(Instant::now);
+                (Table::Outbox, true)
+            }
+            (Table::Outbox, true)
+                if progress.without_runs_since.is_none_or(|since| since.elapsed() <= OUTBOX_GRACE) =>
+            {
+                (Table::Runs, false)
+            }
+            (Table::Outbox, _) => (Table::Entities, true),
+            (Table::Entities, false) => {
+                self.meta.call(meta_call::Kind::RemoveNamespace(namespace.id.clone()), call_deadline()).await?;
+                if self.meta.view().namespace_by_id(&namespace.id).is_none() {
+                    tracing::info!(namespace = namespace.name, "namespace removal completed");
+                }
+                (Table::Runs, false)
+            }
+        };
+        (progress.sweep, progress.has_found) = (Sweep::new(next), false);
+        Ok(continues)
     }
 
-    /// Deletes runs and purges entities. Returns whether any was removed, and fails only if all removals fail.
-    async fn remove(&self, namespace: &record::Namespace, items: Vec<remains::Item>) -> Result<bool> {
+    /// Deletes runs and purges entities. Fails only if all removals fail.
+    async fn remove(&self, namespace: &record::Namespace, items: Vec<remains::Item>) -> Result<()> {
         let removals = items.into_iter().map(|remains::Item { encoded_id, run_id }| async move {
             let entity = EntityId {
                 namespace_id: namespace.id.clone(),
@@ -164,11 +211,11 @@ impl NamespaceDeletion {
                 let reason = &rejection.message;
                 tracing::info!(entity = entity.encoded_id, reason, "failed to remove an entity; will retry");
             }
-            removed.map(|_| true)
+            removed.map(|_| metrics::counter!("namespace_deletion_removals").increment(1))
         });
         let results = stream::iter(removals).buffer_unordered(CONCURRENT_REMOVALS);
-        let results: Vec<Result<bool>> = results.collect().await;
-        results.into_iter().reduce(Result::or).unwrap_or(Ok(false))
+        let results: Vec<Result<()>> = results.collect().await;
+        results.into_iter().reduce(Result::or).unwrap_or(Ok(()))
     }
 }
 

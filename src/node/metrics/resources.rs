@@ -35,6 +35,9 @@ pub(super) fn publish_storage(log: &Log, store: &dyn StateStore) {
     gauge!("storage_write_stall_seconds_total").set(activity.stalled);
     counter!("storage_flushed_bytes").absolute(activity.flushed_bytes);
     counter!("storage_compacted_bytes").absolute(activity.compacted_bytes);
+    gauge!("storage_write_pressure").set(f64::from(store.pressure()) / 100.0);
+    counter!("storage_read_rows").absolute(activity.read_rows);
+    counter!("storage_read_bytes").absolute(activity.read_bytes);
     counter!("storage_block_cache_hits").absolute(activity.cache_hits);
     counter!("storage_block_cache_misses").absolute(activity.cache_misses);
 }

@@ -100,6 +100,7 @@ impl<'a> Reconciliation<'a> {
     /// A store cannot be read.
     pub fn run(mut self, feature_level: u32) -> anyhow::Result<Corrections> {
         self.raise_feature_level(feature_level);
+        self.lower_index_version();
         self.recreate_namespaces()?;
         // Receipts are compared with the senders' sequences, which the other corrections advance.
         self.each_row(ENTITY_TABLE, Self::check_receipt)?;

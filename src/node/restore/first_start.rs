@@ -95,6 +95,8 @@ pub fn new_cluster(
         token_key: if restore.is_clone { fresh.token_key.clone() } else { source.token_key },
         other_token_keys: source.other_token_keys,
         feature_level: source.feature_level,
+        index_version: source.index_version,
+        index_built: source.index_built,
         restore: Some(restore),
         ..fresh
     };

@@ -162,6 +162,8 @@ fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> C
         token_key: if restore.is_clone { Bytes::new() } else { source.token_key },
         other_token_keys: if restore.is_clone { Vec::new() } else { source.other_token_keys },
         feature_level: restored.feature_level.max(source.feature_level),
+        index_version: source.index_version,
+        index_built: source.index_built,
         restore: Some(Restore { request_id_version, earlier, ..restore.clone() }),
         ..Cluster::default()
     }

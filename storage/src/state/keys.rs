@@ -251,7 +251,9 @@ tagged! {
         0x11 => StatusByStart,
         /// Indexes closed runs that skipped time, for retention. `close` is the real time at which the run closed.
         0x12 => RealCloseTime,
-        /// A predefined or custom search attribute.
+        /// The priority key.
+        0x13 => PriorityKey,
+        /// A predefined or custom search attribute. The value `Absent` marks a run that has several values.
         0xF0 => Named { name: Text<'a> },
     }
 }
@@ -273,6 +275,21 @@ tagged! {
         0x05 => Keyword { value: Text<'a> },
         /// One word of a `Text` attribute.
         0x06 => Word { value: Text<'a> },
+    }
+}
+
+impl IndexValue<'_> {
+    /// Converts the value into one that owns its data.
+    pub fn into_owned(self) -> IndexValue<'static> {
+        match self {
+            Self::Absent => IndexValue::Absent,
+            Self::Bool { value } => IndexValue::Bool { value },
+            Self::Int { value } => IndexValue::Int { value },
+            Self::Double { value } => IndexValue::Double { value },
+            Self::Datetime { value } => IndexValue::Datetime { value },
+            Self::Keyword { value } => IndexValue::Keyword { value: value.into_owned().into() },
+            Self::Word { value } => IndexValue::Word { value: value.into_owned().into() },
+        }
     }
 }
 

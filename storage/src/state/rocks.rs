@@ -14,6 +14,7 @@
 //! Every error poisons the store, except for a corrupt block found by a read and a failure to write a snapshot.
 //! RocksDB's automatic recovery from background errors is disabled, so a failed operation is never retried.
 
+mod garbage;
 mod integrity;
 mod messages;
 mod reclaim;
@@ -127,7 +128,11 @@ impl RocksStore {
         Self::open_in(Path::new("/dev"), Mode::InMemory(env), options)
     }
 
-    fn open_in(directory: &Path, mode: Mode, options: RocksOptions) -> Result<Self> {
+    fn open_in(directory: &Path, mode: Mode, mut options: RocksOptions) -> Result<Self> {
+        let disk_bytes = RealVfs.space(directory).ok().map(|space| space.total);
+        // Each compaction needs free space.
+        let jobs_max = disk_bytes.and_then(|bytes| i32::try_from(2 + bytes / DISK_BYTES_PER_COMPACTION).ok());
+        options.background_jobs = options.background_jobs.min(jobs_max.unwrap_or(i32::MAX));
         let cache = tuning::cache(options.cache_bytes);
         let is_on_disk = matches!(mode, Mode::ReadWrite { .. });
         let flushes = !is_on_disk || reclaim::free_bytes(directory) > options.memtable_bytes as u64;
@@ -137,9 +142,9 @@ impl RocksStore {
             // The reclaimer enables them if the disk has the space.
             Mode::ReadWrite { .. } | Mode::ReadOnly => tuned.set_disable_auto_compactions(true),
         }
-        if let Ok(space) = RealVfs.space(directory) {
+        if let Some(disk_bytes) = disk_bytes {
             // Freeing a part of a blob file takes room for a copy of the rest.
-            tuned.set_blob_file_size((space.total / 100).clamp(1 << 20, 256 << 20));
+            tuned.set_blob_file_size((disk_bytes / 100).clamp(1 << 20, 64 << 20));
         }
         // RocksDB would write a new store over one whose `CURRENT` it fails to see.
         tuned.create_if_missing(matches!(mode, Mode::ReadWrite { is_new: true } | Mode::InMemory(_)));
@@ -472,7 +477,7 @@ impl StateStore for RocksStore {
         let blobs = blobs.map_err(|error| self.read_failed(error))?.unwrap_or(0);
         Ok(Usage {
             disk: self.property(properties::TOTAL_SST_FILES_SIZE)? + blobs,
-            compaction: reclaim::compaction_bytes(&self.db),
+            compaction: reclaim::compaction_bytes(&self.db, &self.options),
             unflushed: self.property(properties::SIZE_ALL_MEM_TABLES)? + self.writer.bytes_len() as u64,
             cache: self.cache.get_usage() as u64,
         })
@@ -482,9 +487,21 @@ impl StateStore for RocksStore {
         self.blocked_writes.lock().first().map_or(Duration::ZERO, Instant::elapsed)
     }
 
+    fn pressure(&self) -> u8 {
+        self.throttle.pressure()
+    }
+
     fn activity(&self) -> Result<Activity> {
         self.check_running()?;
         let total = |ticker| self.sst.get_ticker_count(ticker);
+        let rows = [
+            Ticker::NumberKeysRead,
+            Ticker::NumberMultigetKeysRead,
+            Ticker::NumberDbSeek,
+            Ticker::NumberDbNext,
+            Ticker::NumberDbPrev,
+            Ticker::NumberIterSkip,
+        ];
         Ok(Activity {
             level0_files: self.property(&properties::num_files_at_level(0))?,
             compaction_pending_bytes: self.property(properties::ESTIMATE_PENDING_COMPACTION_BYTES)?,
@@ -495,6 +512,11 @@ impl StateStore for RocksStore {
             compacted_bytes: total(Ticker::CompactWriteBytes),
             cache_hits: total(Ticker::BlockCacheHit),
             cache_misses: total(Ticker::BlockCacheMiss),
+            read_rows: rows.into_iter().map(total).sum(),
+            read_bytes: [Ticker::BytesRead, Ticker::NumberMultigetBytesRead, Ticker::IterBytesRead]
+                .map(total)
+                .iter()
+                .sum(),
         })
     }
 }
@@ -523,8 +545,9 @@ impl<'s> RocksView<'s> {
         options.set_iterate_lower_bound(&bounds.start[..]);
         options.set_iterate_upper_bound(&bounds.end[..]);
         options.set_total_order_seek(true);
+        options.set_max_skippable_internal_keys(CURSOR_SKIPS_MAX);
         let rows = store.db.raw_iterator_opt(options);
-        Ok(Box::new(RocksCursor { rows, view: self.clone(), bounds: bounds.clone() }))
+        Ok(Box::new(RocksCursor { rows, view: self.clone(), bounds: bounds.clone(), last: Vec::new() }))
     }
 }
 
@@ -576,6 +599,10 @@ impl View for RocksView<'_> {
 /// Name of the only column family.
 const FAMILY: &str = "default";
 const BULK_READ_BYTES: usize = 1 << 20;
+/// The deleted rows that a cursor's iterator may pass in one step. That costs about as much as a new iterator.
+const CURSOR_SKIPS_MAX: u64 = 64;
+/// The size of the disk that allows one more compaction at a time.
+const DISK_BYTES_PER_COMPACTION: u64 = 20 << 30;
 
 /// Target size of each part of a verification. A part has at least one slot.
 const VERIFY_PART_BYTES: u64 = 64 << 20;
@@ -648,11 +675,16 @@ fn walk(
 }
 
 /// Reuses one iterator for many scans, because creating an iterator costs more than scanning a few rows.
+///
+/// That iterator does not know where a scan ends, and would pass any number of deleted rows beyond it to find a live
+/// one. So it gives up early, and an iterator with the scan's own bounds continues.
 struct RocksCursor<'s> {
     /// Declared before `view`, so that it is dropped before its snapshot.
     rows: DBRawIterator<'s>,
     view: RocksView<'s>,
     bounds: KeyRange,
+    /// The last key that the current scan has read from `rows`. Empty if there is none.
+    last: Vec<u8>,
 }
 
 impl Cursor for RocksCursor<'_> {
@@ -674,10 +706,22 @@ impl Cursor for RocksCursor<'_> {
             }
         }
         overlay.scan(&range, direction, visit, |visit| {
+            self.last.clear();
             let mut visit_within = |key: &[u8], value: &[u8]| {
+                key.clone_into(&mut self.last);
                 if range.contains(key) { visit(key, value) } else { ControlFlow::Break(()) }
             };
-            walk(&mut self.rows, direction, &mut visit_within).map_err(|error| store.read_failed(error))
+            match walk(&mut self.rows, direction, &mut visit_within) {
+                Err(error) if error.kind() == rocksdb::ErrorKind::Incomplete => {}
+                walked => return walked.map_err(|error| store.read_failed(error)),
+            }
+            let mut rest = range.clone();
+            match direction {
+                _ if self.last.is_empty() => {}
+                Direction::Forward => rest.start = KeyRange::one(self.last.clone()).end,
+                Direction::Reverse => rest.end = self.last.clone().into(),
+            }
+            if rest.is_empty() { Ok(()) } else { store.scan_with(self.view.options(), &rest, direction, visit) }
         })
     }
 }

@@ -277,6 +277,11 @@ pub trait StateStore: Read + Sync + 'static {
         Ok(Activity::default())
     }
 
+    /// Returns how far compactions have fallen behind, in percent. At 100, the store slows all writes. Never blocks.
+    fn pressure(&self) -> u8 {
+        0
+    }
+
     /// Returns how long the oldest write in progress has been waiting. Never blocks.
     fn blocked_for(&self) -> Duration {
         Duration::ZERO
@@ -302,6 +307,10 @@ pub struct Activity {
     pub cache_hits: u64,
     /// Total lookups that did not.
     pub cache_misses: u64,
+    /// Total rows that reads looked up or passed, including deleted ones.
+    pub read_rows: u64,
+    /// Total bytes that reads returned.
+    pub read_bytes: u64,
 }
 
 /// The disk and memory usage of a store, in bytes.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone_engine::visibility::audit;
+use bristlecone_engine::visibility::{Scope, audit};
 use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_storage::state::ModelStore;
 use bristlecone_storage::state::keys::Slot;
@@ -29,7 +29,9 @@ pub fn check(world: &World) {
 }
 
 fn check_slot(world: &World, store: &ModelStore, slot: Slot, namespaces: &[String]) {
-    match audit(store, slot, namespaces, "") {
+    let scope =
+        Scope { namespaces: namespaces.to_vec(), only: String::new(), index_version: u32::MAX, rows_max: usize::MAX };
+    match audit(store, slot, &bristlecone_storage::state::keys::one_slot(slot), &scope) {
         Ok(audit) if audit.faults == (VisibilityFaults { checked: audit.faults.checked, ..Default::default() }) => {
             world.counters.add("visibility record checked at the end", audit.faults.checked);
         }

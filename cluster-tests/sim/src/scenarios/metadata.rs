@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bristlecone_proto::grpc::OperatorServiceClient;
+use bristlecone_proto::node::list_remains::Table;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -131,11 +132,10 @@ async fn start_is_not_lost(
 pub(super) async fn until_removed(node: &SimNode, tenant: &Tenant) -> anyhow::Result<()> {
     let internals = internals(node)?;
     until("the removal", async || internals.meta.view().namespace_by_id(&tenant.id).is_none()).await?;
-    let left = internals.namespace_data.remains(&tenant.id, 10, Instant::now() + super::WAIT_TIMEOUT).await;
-    ensure!(
-        left.as_ref().is_ok_and(|left| left.items.is_empty() && left.row_count == 0),
-        "violated: rows are left: {left:?}"
-    );
+    for table in [Table::Runs, Table::Entities] {
+        let is_empty = internals.namespace_data.is_empty(&tenant.id, table, Instant::now() + super::WAIT_TIMEOUT).await;
+        ensure!(matches!(is_empty, Ok(true)), "violated: rows are left: {table:?}, {is_empty:?}");
+    }
     Ok(())
 }
 

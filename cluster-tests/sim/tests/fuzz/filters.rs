@@ -122,8 +122,8 @@ fn filters() {
             assert_eq!(Filter::from_text(&filter.to_string()), Ok(filter.clone()), "{filter}");
             let matches = filter.matches(&execution);
             filter.sort_values(&execution);
-            verdict =
-                Verdict::Accepted(format!("{matches} {:?} {}", filter.plans(), filter.is_countable_from_counters()));
+            let plans = (filter.plans(bristlecone_query::INDEX_VERSION), filter.plan_in_order(0));
+            verdict = Verdict::Accepted(format!("{matches} {plans:?} {}", filter.is_countable_from_counters()));
         }
         verdict
     });

@@ -21,7 +21,7 @@ use bytes::BufMut;
 use crate::target::{Target, Verdict};
 
 fn hello() -> Hello {
-    Hello { protocol: 2, cluster_id: "blue".into(), node_id: 9, boot: 7, version: "1".into(), ..Hello::default() }
+    Hello { protocol: 3, cluster_id: "blue".into(), node_id: 9, boot: 7, version: "1".into(), ..Hello::default() }
 }
 
 fn request() -> Request {

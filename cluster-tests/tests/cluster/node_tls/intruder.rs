@@ -88,7 +88,7 @@ impl Stolen {
             feature_level_max: bristlecone_proto::FEATURE_LEVEL_MAX,
             ..Hello::default()
         };
-        Hello { protocol: 2, lane: CALLS_LANE, ..claimed }
+        Hello { protocol: 3, lane: CALLS_LANE, ..claimed }
     }
 }
 

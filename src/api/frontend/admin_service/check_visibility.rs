@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bristlecone_engine::routing::AuditPosition;
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{CheckVisibilityRequest, CheckVisibilityResponse};
 use bristlecone_storage::state::keys::{SLOTS, Slot};
@@ -17,8 +18,8 @@ pub(crate) async fn check_visibility(
     request: CheckVisibilityRequest,
     deadline: Instant,
 ) -> Result<CheckVisibilityResponse> {
-    let CheckVisibilityRequest { namespace, slot, rebuild } = request;
-    let first = Slot::try_from(slot).ok().filter(|slot| *slot < SLOTS);
+    let CheckVisibilityRequest { namespace, slot, rebuild, unfinished } = request;
+    let first = Slot::try_from(slot).ok().filter(|slot| *slot < SLOTS + Slot::from(!unfinished.is_empty()));
     let first = first.ok_or_else(|| reply::invalid_argument(format!("the slot must be less than {SLOTS}")))?;
     let namespace_id = if namespace.is_empty() {
         String::new()
@@ -28,9 +29,8 @@ pub(crate) async fn check_visibility(
         let known = view.namespace(&namespace);
         known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?.record.id.clone()
     };
-    let (slots, next) = admin
-        .visibility
-        .audit_visibility(&namespace_id, first, rebuild, deadline.min(Instant::now() + WORK_PER_CALL), deadline)
-        .await?;
-    Ok(CheckVisibilityResponse { slots, next_slot: next.into() })
+    let (mut position, by) =
+        (AuditPosition { next_slot: first, unfinished }, deadline.min(Instant::now() + WORK_PER_CALL));
+    let slots = admin.visibility.audit_visibility(&namespace_id, &mut position, rebuild, by, deadline).await?;
+    Ok(CheckVisibilityResponse { slots, next_slot: position.next_slot.into(), unfinished: position.unfinished })
 }

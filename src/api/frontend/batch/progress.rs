@@ -19,6 +19,9 @@ pub struct Progress {
     pub current_page: u64,
     /// Number of matching executions when the job started.
     pub total_estimate: i64,
+    /// Counting took too long, so the total is estimated from the executions that the scan has found so far.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_extrapolated: bool,
     pub success_count: i64,
     pub error_count: i64,
     /// Executions of the current page that have not been processed yet.

@@ -19,7 +19,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("backup_gaps", "Interruptions of continuous backup."),
     counter("backup_failures", "Failed attempts at a step of a backup. A few are normal during an election.")
         .by(&["step"])
-        .zeroed(&[&["point", "log", "base", "access", "verify", "prune"]]),
+        .zeroed(&[&["point", "log", "check", "base", "access", "verify", "prune"]]),
     histogram("backup_pause_seconds", Seconds, "Time for which a restore point held this node's writes."),
     gauge("backup_unshipped_bytes", "Size of the log that this node keeps for the backup."),
     counter("backup_stored_bytes", "Bytes that this node uploaded.").by(&["kind"]).zeroed(&[&["log", "base"]]),

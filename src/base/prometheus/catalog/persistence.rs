@@ -34,6 +34,11 @@ pub(super) const METRICS: &[Metric] = &[
         .zeroed(SEARCHES),
     counter("visibility_persistence_errors", "Searches that failed.").by(VISIBILITY).zeroed(SEARCHES),
     histogram("visibility_persistence_latency", Seconds, "Seconds per search.").by(VISIBILITY),
+    counter("visibility_search_cost", "The work of this node's searches, in index rows. A record counts as 32.")
+        .on_first_use(),
+    counter("visibility_slow_searches", "Searches of a shard that needed more than one slice.").on_first_use(),
+    counter("visibility_short_pages", "Lists that returned a short page because they ran out of time.").on_first_use(),
+    counter("namespace_deletion_removals", "Runs and entities of deleted namespaces that were removed.").on_first_use(),
     counter(
         "task_requests",
         "Work that shards start by themselves. `TimerActiveTaskWake` handles the due timers and timeouts of one \

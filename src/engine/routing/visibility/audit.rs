@@ -1,12 +1,16 @@
-//! Verifies or rebuilds the visibility index, slot by slot.
+//! Verifies or rebuilds the visibility index, in slices of a few thousand rows.
 //!
 //! # Contract
 //! The leader of the slot's shard audits a snapshot taken after a read barrier. A rebuild writes its reindexes through
-//! the shard's actor and audits again, until there is nothing left that it can reindex.
+//! the shard's actor and audits the same rows again, until there is nothing left that it can reindex.
 
+use bristlecone_machine::reply;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{AuditVisibility, VisibilityReport, request, response};
-use bristlecone_storage::state::keys::{SLOTS, Slot};
-use futures::stream::{self, StreamExt, TryStreamExt};
+use bristlecone_query::INDEX_VERSION;
+use bristlecone_storage::state::keys::{self, SLOTS, Slot};
+use bytes::Bytes;
+use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::VisibilityClient;
@@ -14,53 +18,72 @@ use crate::routing::Result;
 use crate::routing::errors::{no_owner, unexpected_response};
 use crate::routing::fan_out::owned_slots;
 use crate::shard::Shard;
-use crate::visibility::{REINDEX_RECORDS_MAX, Reindex, Suspect, audit};
+use crate::visibility::{Audit, REINDEX_RECORDS_MAX, Reindex, Scope, audit};
 
 /// Number of slots that are audited concurrently.
 const CONCURRENT_SLOTS: usize = 6;
-/// Maximum number of audit-and-reindex rounds for one slot. Each round can reindex a thousand runs or more.
-const ROUNDS_MAX: usize = 10_000;
+/// The rows of one slice. They take a few tenths of a second.
+const SLICE_ROWS: usize = 4_096;
+
+/// How far an audit of all slots has come.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AuditPosition {
+    /// The first slot that has not been begun.
+    pub next_slot: Slot,
+    /// The storage keys at which the earlier slots continue.
+    pub unfinished: Vec<Bytes>,
+}
 
 impl VisibilityClient {
-    /// Audits slots from `first` onwards, and returns their reports and the slot at which to continue. Stops once the
-    /// time `by` has passed, but always audits at least a few slots. An empty `namespace_id` selects all namespaces.
+    /// Audits slices from `position` onwards, advances it, and returns their reports. Stops once the time `by` has
+    /// passed, but always audits at least one slice. An empty `namespace_id` selects all namespaces.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if a shard has no leader or cannot read its store, or `DEADLINE_EXCEEDED`.
+    /// `UNAVAILABLE` if a shard has no leader or cannot read its store, `INVALID_ARGUMENT` for a position that no audit
+    /// has returned, or `DEADLINE_EXCEEDED`.
     pub async fn audit_visibility(
         &self,
         namespace_id: &str,
-        first: Slot,
+        position: &mut AuditPosition,
         rebuild: bool,
         by: Instant,
         deadline: Instant,
-    ) -> Result<(Vec<VisibilityReport>, Slot)> {
+    ) -> Result<Vec<VisibilityReport>> {
+        if position.unfinished.len() > CONCURRENT_SLOTS {
+            return Err(invalid_position());
+        }
         let mut all = Vec::new();
-        let mut next = first;
-        while next < SLOTS {
-            let end = next.saturating_add(CONCURRENT_SLOTS as Slot).min(SLOTS);
-            let requests = (next..end).map(|slot| self.audit_slot(namespace_id, slot, rebuild, deadline));
-            let reports: Vec<VisibilityReport> =
-                stream::iter(requests).buffered(CONCURRENT_SLOTS).try_collect().await?;
+        loop {
+            while position.unfinished.len() < CONCURRENT_SLOTS && position.next_slot < SLOTS {
+                position.unfinished.push(keys::one_slot(position.next_slot).start);
+                position.next_slot += 1;
+            }
+            let slices = position.unfinished.iter().map(|from| self.audit_slice(namespace_id, from, rebuild, deadline));
+            let mut reports = try_join_all(slices).await?;
+            let next = reports.iter_mut().map(|report| std::mem::take(&mut report.next));
+            position.unfinished = next.filter(|next| !next.is_empty()).collect();
             all.extend(reports);
-            next = end;
-            if Instant::now() >= by {
-                break;
+            if (position.unfinished.is_empty() && position.next_slot == SLOTS) || Instant::now() >= by {
+                return Ok(all);
             }
         }
-        Ok((all, next))
     }
 
-    async fn audit_slot(
+    /// Audits one slice, which begins at the storage key `from`.
+    ///
+    /// # Errors
+    /// As for [`VisibilityClient::audit_visibility`].
+    pub async fn audit_slice(
         &self,
         namespace_id: &str,
-        slot: Slot,
+        from: &Bytes,
         rebuild: bool,
         deadline: Instant,
     ) -> Result<VisibilityReport> {
-        let group_id = self.router.owner_of(slot)?;
-        let namespace_id = namespace_id.to_owned();
-        let request = AuditVisibility { group_id, slot: slot.into(), namespace_id, rebuild };
+        let slot = from.first_chunk().map(|slot| Slot::from_be_bytes(*slot)).filter(|slot| *slot < SLOTS);
+        let slot = slot.ok_or_else(invalid_position)?;
+        let (group_id, namespace_id) = (self.router.owner_of(slot)?, namespace_id.to_owned());
+        let request = AuditVisibility { group_id, slot: slot.into(), namespace_id, rebuild, from: from.clone() };
         let serve = |request| self.serve_audit(request, deadline);
         match self.router.ask_leader(group_id, request, request::Kind::AuditVisibility, serve, deadline).await? {
             response::Kind::VisibilityReport(report) => Ok(report),
@@ -68,66 +91,65 @@ impl VisibilityClient {
         }
     }
 
-    /// Audits, and optionally reindexes, one slot of a shard that this node leads.
+    /// Audits, and optionally reindexes, one slice of a shard that this node leads.
     pub async fn serve_audit(&self, request: AuditVisibility, deadline: Instant) -> response::Kind {
-        let Ok(slot) = Slot::try_from(request.slot) else {
+        let Some(slot) = Slot::try_from(request.slot).ok().filter(|slot| *slot < SLOTS) else {
             return response::Kind::Failed(no_owner(request.slot));
         };
+        let mut range = keys::one_slot(slot);
+        range.start = request.from.clone().clamp(range.start, range.end.clone());
         let mut report = VisibilityReport::default();
-        for round in 0..ROUNDS_MAX {
+        loop {
             let shard = match self.router.confirm_leader(request.group_id, Some(slot)).await {
                 Ok(shard) => shard,
                 Err(redirect) => return redirect,
             };
-            let (group_id, only) = (shard.group.id(), request.namespace_id.clone());
-            let namespaces: Vec<String> =
-                self.router.meta().namespaces().map(|entry| entry.record.id.clone()).collect();
+            let (group_id, meta, is_first) = (shard.group.id(), self.router.meta(), report.found.is_none());
+            let scope = Scope {
+                namespaces: meta.namespaces().map(|entry| entry.record.id.clone()).collect(),
+                only: request.namespace_id.clone(),
+                index_version: if request.rebuild { INDEX_VERSION } else { meta.cluster.index_version },
+                rows_max: if is_first { SLICE_ROWS } else { usize::MAX },
+            };
+            let audited_range = range.clone();
             let audited = self.store.read(move |store| {
                 let view = store.view();
-                let owned = owned_slots(&*view, group_id, Some(slot..slot.saturating_add(1)));
-                owned.and_then(|owned| owned.map(|_| audit(&*view, slot, &namespaces, &only)).transpose())
+                let owned = owned_slots(&*view, group_id, Some(slot..slot + 1));
+                owned.and_then(|owned| owned.map(|_| audit(&*view, slot, &audited_range, &scope)).transpose())
             });
-            let audit = match audited.await {
+            let mut audit = match audited.await {
                 Ok(Some(audit)) => audit,
                 Ok(None) => return self.router.not_leader(group_id),
                 Err(error) => return response::Kind::Failed(self.store.read_failed(&error)),
             };
-            if round == 0 {
-                report.found = Some(audit.faults);
+            report.found.get_or_insert(audit.faults);
+            if let Some(next) = audit.next.take() {
+                (range.end, report.next) = (next.clone(), next);
             }
-            let made_no_progress = round > 0 && report.left == Some(audit.faults);
-            report.left = Some(audit.faults);
-            let nothing_to_reindex = audit.suspects.is_empty() && audit.faults.miscounted == 0;
+            let made_no_progress = report.left.replace(audit.faults) == Some(audit.faults);
+            let nothing_to_reindex = audit.suspects.is_empty() && audit.miscounted.is_empty();
             if !request.rebuild || nothing_to_reindex || made_no_progress || Instant::now() >= deadline {
-                break;
+                return response::Kind::VisibilityReport(report);
             }
-            if let Err(kind) = self.reindex(&shard, slot, &request.namespace_id, audit.suspects, deadline).await {
-                return kind;
+            if reindex(&shard, slot, audit, deadline).await.is_none() {
+                // This node has probably lost leadership, so make the caller retry.
+                return response::Kind::NotLeader(Default::default());
             }
         }
-        response::Kind::VisibilityReport(report)
     }
+}
 
-    async fn reindex(
-        &self,
-        shard: &Shard,
-        slot: Slot,
-        only: &str,
-        mut suspects: Vec<Suspect>,
-        deadline: Instant,
-    ) -> std::result::Result<(), response::Kind> {
-        let mut reindexes = Vec::new();
-        while !suspects.is_empty() {
-            let rest = suspects.split_off(suspects.len().min(REINDEX_RECORDS_MAX));
-            reindexes.push(Reindex::Records(std::mem::replace(&mut suspects, rest)));
-        }
-        let ids: Vec<String> = self.router.meta().namespaces().map(|entry| entry.record.id.clone()).collect();
-        let counted = ids.into_iter().filter(|id| only.is_empty() || id == only);
-        reindexes.extend(counted.map(|namespace_id| Reindex::Counts { namespace_id }));
-        for reindex in reindexes {
-            // This node has probably lost leadership, so make the caller retry.
-            shard.reindex(slot, reindex, deadline).await.map_err(|_| response::Kind::NotLeader(Default::default()))?;
-        }
-        Ok(())
+/// Rewrites the rows that an audit has found to be wrong. Returns `None` if the shard did not.
+async fn reindex(shard: &Shard, slot: Slot, audit: Audit, deadline: Instant) -> Option<()> {
+    let records = audit.suspects.chunks(REINDEX_RECORDS_MAX).map(|suspects| Reindex::Records(suspects.to_vec()));
+    let counts = audit.miscounted.into_iter().map(|namespace_id| Reindex::Counts { namespace_id });
+    let reindexes: Vec<Reindex> = records.chain(counts).collect();
+    for reindex in reindexes {
+        shard.reindex(slot, reindex, deadline).await.ok()?;
     }
+    Some(())
+}
+
+fn invalid_position() -> Rejection {
+    reply::invalid_argument("the position of the check is not valid")
 }

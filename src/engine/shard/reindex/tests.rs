@@ -1,5 +1,7 @@
 //! Corrupts visibility rows in various ways, and checks that an audit finds the fault and a reindex restores the rows.
 
+use std::collections::BTreeSet;
+
 use std::sync::Arc;
 
 use bristlecone_machine::Row;
@@ -17,7 +19,7 @@ use bristlecone_storage::vfs::ModelVfs;
 use bytes::Bytes;
 
 use crate::shard::rows;
-use crate::visibility::audit::{Audit, audit, entity_id, expected, record};
+use crate::visibility::audit::{Audit, Scope, audit, entity_id, expected, record};
 use crate::visibility::{index, reindex};
 
 const NAMESPACE: &str = "32049b68-7872-4094-8e63-d0dd59896a83";
@@ -96,7 +98,25 @@ fn stored() -> ModelStore {
 }
 
 fn run_audit(store: &ModelStore) -> Audit {
-    audit(store, slot(), &[NAMESPACE.to_owned(), OTHER.to_owned()], "").expect("read succeeds")
+    audit(store, slot(), &keys::one_slot(slot()), &scope()).expect("read succeeds")
+}
+
+fn scope() -> Scope {
+    let namespaces = vec![NAMESPACE.to_owned(), OTHER.to_owned()];
+    Scope { namespaces, only: String::new(), index_version: u32::MAX, rows_max: usize::MAX }
+}
+
+/// Returns the suspects and the number of checked runs of audits that each visit one row.
+fn audit_in_slices(store: &ModelStore) -> (BTreeSet<String>, u64) {
+    let (mut range, mut suspects, mut checked) = (keys::one_slot(slot()), BTreeSet::new(), 0);
+    loop {
+        let found = audit(store, slot(), &range, &Scope { rows_max: 1, ..scope() }).expect("read succeeds");
+        suspects.extend(found.suspects.into_iter().map(|suspect| suspect.run_id));
+        checked += found.faults.checked;
+        let Some(next) = found.next else { return (suspects, checked) };
+        assert!(next > range.start);
+        range.start = next;
+    }
 }
 
 fn hash(store: &ModelStore) -> u64 {
@@ -110,6 +130,7 @@ fn assert_found_and_reindexed(corrupt: impl FnOnce(&ModelStore, &mut BatchBuilde
     write(&store, |batch| corrupt(&store, batch));
     let found = run_audit(&store);
     assert_eq!(found.faults, VisibilityFaults { checked: 2, ..faults });
+    assert_eq!(audit_in_slices(&store), (found.suspects.iter().map(|suspect| suspect.run_id.clone()).collect(), 2));
     write(&store, |batch| {
         for suspect in &found.suspects {
             reindex::record(&store, slot(), suspect, batch).expect("reindex succeeds");
@@ -118,7 +139,7 @@ fn assert_found_and_reindexed(corrupt: impl FnOnce(&ModelStore, &mut BatchBuilde
     write(&store, |batch| reindex::counts(&store, slot(), NAMESPACE, batch).expect("recount succeeds"));
     assert_eq!(
         run_audit(&store),
-        Audit { faults: VisibilityFaults { checked: 2, ..VisibilityFaults::default() }, suspects: vec![] }
+        Audit { faults: VisibilityFaults { checked: 2, ..VisibilityFaults::default() }, ..Audit::default() }
     );
     assert_eq!(hash(&store), intact);
 }
@@ -144,17 +165,14 @@ fn reindexes_a_run_without_visibility_rows() {
     let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
         index::write(slot(), NAMESPACE, OPEN_RUN, Some(&record_of(store, OPEN_RUN)), None, batch);
     };
-    assert_found_and_reindexed(
-        corrupt,
-        VisibilityFaults { missing: 1, unindexed: 1, miscounted: 1, ..Default::default() },
-    );
+    assert_found_and_reindexed(corrupt, VisibilityFaults { missing: 1, unindexed: 1, ..Default::default() });
 }
 
 #[test]
 fn reindexes_a_missing_record() {
     let key = Key::Visibility { namespace: Id::new(NAMESPACE), run: Id::new(CLOSED_RUN) };
     let strays = index::index_rows(NAMESPACE, CLOSED_RUN, &record_of(&stored(), CLOSED_RUN)).len() as u64;
-    let faults = VisibilityFaults { missing: 1, misindexed: strays, ..VisibilityFaults::default() };
+    let faults = VisibilityFaults { missing: 1, misindexed: strays, miscounted: 1, ..VisibilityFaults::default() };
     assert_found_and_reindexed(|_, batch| batch.delete_row(slot(), &key), faults);
 }
 
@@ -165,10 +183,7 @@ fn reindexes_an_incorrect_record() {
         let other = Visibility { status: Status::Failed.into(), workflow_type: "Other".into(), ..now.clone() };
         index::write(slot(), NAMESPACE, CLOSED_RUN, Some(&now), Some(&other), batch);
     };
-    assert_found_and_reindexed(
-        corrupt,
-        VisibilityFaults { different: 1, unindexed: 1, miscounted: 2, ..Default::default() },
-    );
+    assert_found_and_reindexed(corrupt, VisibilityFaults { different: 1, unindexed: 1, ..Default::default() });
 }
 
 #[test]
@@ -178,7 +193,7 @@ fn removes_the_record_of_a_nonexistent_run() {
         let record = Visibility { run_id: gone.into(), ..record_of(store, OPEN_RUN) };
         index::write(slot(), NAMESPACE, gone, None, Some(&record), batch);
     };
-    assert_found_and_reindexed(corrupt, VisibilityFaults { superfluous: 1, miscounted: 1, ..Default::default() });
+    assert_found_and_reindexed(corrupt, VisibilityFaults { superfluous: 1, ..Default::default() });
 }
 
 #[test]
@@ -206,8 +221,10 @@ fn reindexes_incorrect_counters() {
 #[test]
 fn audits_only_the_requested_namespace() {
     let store = stored();
-    let namespaces = [NAMESPACE.to_owned(), OTHER.to_owned()];
-    let checked = |only: &str| audit(&store, slot(), &namespaces, only).expect("read succeeds").faults;
+    let checked = |only: &str| {
+        let scope = Scope { only: only.to_owned(), ..scope() };
+        audit(&store, slot(), &keys::one_slot(slot()), &scope).expect("read succeeds").faults
+    };
     assert_eq!(checked(OTHER), VisibilityFaults::default());
     assert_eq!(checked(NAMESPACE), VisibilityFaults { checked: 2, ..VisibilityFaults::default() });
 }
@@ -224,7 +241,7 @@ fn attributes_older_runs_after_the_latest_is_deleted() {
     let intact = hash(&store);
     assert_eq!(
         run_audit(&store),
-        Audit { faults: VisibilityFaults { checked: 1, ..Default::default() }, suspects: vec![] }
+        Audit { faults: VisibilityFaults { checked: 1, ..Default::default() }, ..Audit::default() }
     );
     let corrupt = Visibility { workflow_type: "Other".into(), ..record_of(&store, CLOSED_RUN) };
     write(&store, |batch| {

@@ -14,16 +14,18 @@ use bristlecone_query::{Access, Probe, Value};
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Cursor, Direction, KeyRange};
 
-use super::{SEEK_COST, Search, SearchError};
+use super::SearchError;
+use super::meter::{Meter, SEEK_COST};
+use super::ranges::Ranges;
 
 /// Plans up to this length are not narrowed, because narrowing costs an extra seek for each non-empty range.
 const SHORT_PLAN: usize = 8;
 /// Longer lists of workflow ids are grouped by slot.
 const SHORT_ID_LIST: usize = 64;
 
-/// A plan, prepared for use in many slots.
-pub(super) struct Lookup<'a> {
-    plan: &'a [Access],
+/// The ranges of a plan, prepared for use in many slots.
+#[derive(Debug)]
+pub(super) struct Lookup {
     /// Sorted by start.
     ranges: Vec<Span>,
     /// For each slot, the plan positions of the workflow ids that hash to it.
@@ -31,6 +33,7 @@ pub(super) struct Lookup<'a> {
 }
 
 /// A key range without its slot.
+#[derive(Debug)]
 struct Span {
     start: Vec<u8>,
     end: Vec<u8>,
@@ -40,20 +43,20 @@ struct Span {
     access: usize,
 }
 
-impl<'a> Lookup<'a> {
+impl Lookup {
     /// Sorts the key ranges of `plan`, and groups a long list of workflow ids by slot. A short plan is left as it is.
-    pub(super) fn new(search: &Search<'_>, plan: &'a [Access]) -> Self {
-        let mut lookup = Self { plan, ranges: Vec::new(), ids: BTreeMap::new() };
+    pub(super) fn new(ranges: &Ranges<'_>, namespace_id: &str, plan: &[Access]) -> Self {
+        let mut lookup = Self { ranges: Vec::new(), ids: BTreeMap::new() };
         if plan.len() <= SHORT_PLAN {
             return lookup;
         }
         let groups_ids = plan.iter().filter_map(workflow_id).count() > SHORT_ID_LIST;
         for (at, access) in plan.iter().enumerate() {
             if let Some(id) = workflow_id(access).filter(|_| groups_ids) {
-                lookup.ids.entry(keys::slot_of(&search.list.namespace_id, id)).or_default().push(at);
+                lookup.ids.entry(keys::slot_of(namespace_id, id)).or_default().push(at);
                 continue;
             }
-            for rows in search.rows(0, access).into_iter().filter(|rows| rows.range.start < rows.range.end) {
+            for rows in ranges.of(0, access) {
                 let (start, end) = (without_slot(&rows.range.start), without_slot(&rows.range.end));
                 lookup.ranges.push(Span { start, end, farthest: 0, access: at });
             }
@@ -70,24 +73,20 @@ impl<'a> Lookup<'a> {
     }
 
     /// Returns the accesses of the plan that may have rows in this slot.
-    pub(super) fn in_slot(
+    pub(super) fn in_slot<'a>(
         &self,
-        search: &mut Search<'_>,
+        plan: &'a [Access],
         slot: Slot,
-        cursor: &mut dyn Cursor,
+        (cursor, meter): (&mut dyn Cursor, &mut Meter<'_>),
     ) -> Result<Cow<'a, [Access]>, SearchError> {
-        if self.plan.len() <= SHORT_PLAN {
-            return Ok(Cow::Borrowed(self.plan));
+        if plan.len() <= SHORT_PLAN {
+            return Ok(Cow::Borrowed(plan));
         }
         let in_slot = |key: &[u8]| [&slot.to_be_bytes()[..], key].concat();
         let mut present = self.ids.get(&slot).cloned().unwrap_or_default();
         let mut rest = self.ranges.as_slice();
         while let (Some(first), Some(last)) = (rest.first(), rest.last()) {
-            if search.cost >= search.cost_max {
-                break;
-            }
-            search.cost += SEEK_COST;
-            search.check_deadline()?;
+            meter.spend(SEEK_COST)?;
             let mut found = None;
             let range = KeyRange::new(in_slot(&first.start), in_slot(self.reach(last)));
             cursor.scan(&range, Direction::Forward, &mut |key, _| {
@@ -104,7 +103,7 @@ impl<'a> Lookup<'a> {
         }
         present.sort_unstable();
         present.dedup();
-        Ok(present.into_iter().filter_map(|at| self.plan.get(at).cloned()).collect())
+        Ok(present.into_iter().filter_map(|at| plan.get(at).cloned()).collect())
     }
 
     /// Returns the greatest end among this range and the earlier ones.

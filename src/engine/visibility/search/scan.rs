@@ -7,7 +7,6 @@
 //! comes first, followed by the closed runs from latest to earliest.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
 
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::node::{ListPage, Scan, ScanPosition, VisibilityQuery, list_page};
@@ -18,22 +17,22 @@ use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Error, Read};
 use bytes::Bytes;
 
-use super::{Lookup, Search, SearchError, choose};
+use super::meter::Meter;
+use super::page::Page;
+use super::{Search, SearchError};
 use crate::loader;
 use crate::visibility::audit;
 
 /// Returns one page of the scan, starting at the requested position. The page ends when it is full, when the shard's
-/// slots or the scan's range are exhausted, or when `time_max` has passed. If the position is outside the shard's
+/// slots or the scan's range are exhausted, or when the slice is over. If the position is outside the shard's
 /// `slots`, returns an empty page without `next`.
 pub(super) fn scan(
     rows: &dyn Read,
     slots: Range<Slot>,
-    filter: &Filter,
-    list: &VisibilityQuery,
+    (filter, list): (&Filter, &VisibilityQuery),
     scan: &Scan,
-    time_max: Duration,
+    meter: &mut Meter<'_>,
 ) -> Result<ListPage, SearchError> {
-    let deadline = Instant::now() + time_max;
     let from = scan.from.clone().unwrap_or_default();
     let Some(first) = Slot::try_from(from.slot).ok().filter(|slot| slots.contains(slot)) else {
         return Ok(ListPage::default());
@@ -46,32 +45,31 @@ pub(super) fn scan(
         namespace_id: list.namespace_id.clone(),
         page_size: list.page_size.max(1),
         after: from.sort_key,
+        index_version: list.index_version,
         ..VisibilityQuery::default()
     };
     let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
 
-    let plan = choose(rows, &(first..first + 1), &filter, &list, deadline)?;
-    let new_search = || Search::new(rows, &filter, &list, page_size, deadline);
-    let lookup = Lookup::new(&new_search(), &plan);
     let mut cursor = rows.cursor(&keys::slot_range(first, end))?;
+    let mut search = Search::new(rows, &filter, &list, meter);
+    let (plan, lookup) = search.choose(&(first..first + 1), &mut *cursor)?;
     let mut page = ListPage::default();
     for slot in first..end {
-        let mut search = new_search();
-        let searched =
-            lookup.in_slot(&mut search, slot, &mut *cursor).and_then(|plan| search.slot(slot, &plan, &mut *cursor));
-        match searched {
+        search.found.page = Page::new(list.page_size);
+        match search.slot(slot, &plan, &lookup, &mut *cursor) {
             Err(SearchError::TooLong) if slot > first => break,
             searched => searched?,
         }
-        let is_full = search.bound().is_some();
+        let found = std::mem::take(&mut search.found.page);
+        let is_full = found.is_bounded();
         let slot_scan = SlotScan { rows, slot, namespace_id: &list.namespace_id, scan };
-        let last = slot_scan.select(search.best.into_iter().map(|(key, (run, _))| (key, run)), &mut page)?;
+        let last = slot_scan.select(found.into_rows(), &mut page)?;
         if is_full {
             page.next = Some(last);
             break;
         }
         page.next = Some(ScanPosition { slot: u32::from(slot) + 1, ..ScanPosition::default() });
-        if page.rows.len() >= page_size || Instant::now() > deadline {
+        if page.rows.len() >= page_size || search.meter.is_slice_over() {
             break;
         }
     }

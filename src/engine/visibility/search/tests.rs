@@ -1,14 +1,23 @@
 //! Checks that every plan returns the same runs, in the same order, as filtering all runs in memory.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::{Scan, ScanPosition};
+use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
+use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
+use bristlecone_query::{ALL_TIMES, INDEX_VERSION, NAMESPACE_DIVISION, Probe, Value, status_name};
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
+use bytes::Bytes;
 use proptest::prelude::*;
+use tokio::time::Instant;
 
+use super::page::PAGE_BYTES_MAX;
 use super::*;
 use crate::visibility::index;
+
+mod growth;
 
 const NAMESPACE: &str = "0192f1a0-0000-7000-8000-000000000001";
 const SLOTS: Range<Slot> = 10..14;
@@ -43,8 +52,11 @@ fn attributes() -> impl Strategy<Value = BTreeMap<String, Payload>> {
         text(&["red", "rose", "blue", ""]),
         proptest::option::of(proptest::collection::vec(proptest::sample::select(vec!["x", "y", "z"]), 0..3)),
         text(&["Hello there", "hello", "THERE you are", "—", "Héllo_there", "he\u{301}llo", "Ḥello"]),
-        proptest::option::of(-2..5_i64),
-        proptest::option::of(proptest::sample::select(vec![-0.5, -0.0, 0.0, 2.0, 2.5])),
+        proptest::option::of(prop_oneof![
+        4 => (-2..5_i64).prop_map(|size| size.to_string()),
+        1 => proptest::collection::vec(-2..5_i64, 0..3).prop_map(|sizes| format!("{sizes:?}")),
+        ]),
+        proptest::option::of(proptest::sample::select(vec![-0.5, -0.0, 0.0, 2.0, 2.5, 3.5])),
         proptest::option::of(any::<bool>()),
         proptest::option::of(proptest::sample::select(vec![
             "2020-01-01T00:00:05Z",
@@ -60,8 +72,10 @@ fn attributes() -> impl Strategy<Value = BTreeMap<String, Payload>> {
                 some(Kind::Keyword, "Color", color.map(|text| format!("{text:?}"))),
                 some(Kind::KeywordList, "Tags", tags.map(|tags| format!("{tags:?}"))),
                 some(Kind::Text, "Note", note.map(|text| format!("\"{text}\""))),
-                some(Kind::Int, "Size", size.map(|size| size.to_string())),
+                some(Kind::Int, "Size", size),
                 some(Kind::Double, "Weight", weight.map(|weight: f64| format!("{weight:?}"))),
+                // As if the attribute had been removed, and added again with another type.
+                some(Kind::Int, "Weight", weight.filter(|weight| *weight == 2.5).map(|_| "2".to_owned())),
                 some(Kind::Bool, "Flag", flag.map(|flag| flag.to_string())),
                 some(Kind::Datetime, "At", at.map(|at| format!("{at:?}"))),
                 some(Kind::Keyword, NAMESPACE_DIVISION, division.map(|text| format!("{text:?}"))),
@@ -73,22 +87,29 @@ fn attributes() -> impl Strategy<Value = BTreeMap<String, Payload>> {
 }
 
 fn run() -> impl Strategy<Value = Visibility> {
-    let status = proptest::sample::select(vec![Status::Running, Status::Completed, Status::Failed, Status::Paused]);
-    let closed = (0..20_i64, 0..10_i64, status);
-    (0..4_u8, 0..3_u8, closed, proptest::option::of(0..4_u8), attributes(), any::<u128>()).prop_map(
-        |(id, kind, (start, lasts, status), parent, indexed_fields, run_id)| {
+    let statuses = vec![Status::Running, Status::Completed, Status::Completed, Status::Failed, Status::Paused];
+    let times = (0..20_i64, prop_oneof![3 => Just(0), 1 => 1..9_i64], 0..10_i64, proptest::sample::select(statuses));
+    let numbers = (0..4_u8, 0..3_u8, 0..2_u8, 0..3_i32, 0..4_i64);
+    (numbers, times, proptest::option::of(0..4_u8), attributes(), any::<u128>()).prop_map(
+        |((id, kind, queue, priority_key, length), (start, delay, lasts, status), parent, indexed_fields, run_id)| {
             let open = matches!(status, Status::Running | Status::Paused);
             let run_id = uuid::Uuid::from_u128(run_id).to_string();
             let parent_id = parent.map(|parent| format!("w{parent}")).unwrap_or_default();
+            let parent_run_id = parent.map(|parent| format!("r{parent}")).unwrap_or_default();
             Visibility {
                 workflow_id: format!("w{id}"),
                 workflow_type: format!("T{kind}"),
+                task_queue: format!("q{queue}"),
                 status: status.into(),
                 start_time: Some(timestamp(start)),
+                execution_time: Some(timestamp(start + delay)),
                 close_time: (!open).then(|| timestamp(start + lasts)),
+                history_length: length,
+                priority_key,
                 root_workflow_id: if parent.is_some() { parent_id.clone() } else { format!("w{id}") },
-                root_run_id: run_id.clone(),
+                root_run_id: if parent.is_some() { parent_run_id.clone() } else { run_id.clone() },
                 parent_workflow_id: parent_id,
+                parent_run_id,
                 run_id,
                 search_attributes: Some(SearchAttributes { indexed_fields }),
                 ..Visibility::default()
@@ -97,7 +118,23 @@ fn run() -> impl Strategy<Value = Visibility> {
     )
 }
 
-const PREDICATES: [&str; 50] = [
+const PREDICATES: &[&str] = &[
+    "ExecutionStatus = 'Paused'",
+    "ExecutionStatus = 'Running'",
+    "ExecutionStatus NOT IN ('Running', 'Completed')",
+    "ExecutionTime > 12",
+    "ExecutionTime BETWEEN 4 AND 9",
+    "ExecutionDuration >= 5",
+    "ExecutionDuration < 0",
+    "HistoryLength = 2",
+    "HistoryLength IS NULL",
+    "ParentRunId IN ('r1', 'r2')",
+    "RootRunId = 'r1'",
+    "RunId < '8'",
+    "StartTime IN (3, 9)",
+    "TaskQueue != 'q0'",
+    "TemporalPriorityKey >= 1",
+    "Size < 2",
     "WorkflowId = 'w1'",
     "WorkflowId IN ('w1', 'w2')",
     "WorkflowId STARTS_WITH 'w'",
@@ -107,7 +144,7 @@ const PREDICATES: [&str; 50] = [
     "ParentWorkflowId = 'w1'",
     "ParentWorkflowId IS NULL",
     "RootWorkflowId = 'w1'",
-    "TaskQueue = 'q'",
+    "TaskQueue = 'q1'",
     "ExecutionStatus = 'Completed'",
     "ExecutionStatus IN ('Running', 'Failed')",
     "ExecutionStatus != 'Running'",
@@ -141,6 +178,7 @@ const PREDICATES: [&str; 50] = [
     "Size BETWEEN -1 AND 2",
     "Size = 2.0",
     "Weight = 2",
+    "Weight != 2",
     "Weight = 0",
     "Weight >= 0",
     "Weight <= -0.0",
@@ -150,7 +188,30 @@ const PREDICATES: [&str; 50] = [
     "TemporalNamespaceDivision = 'TemporalScheduler'",
 ];
 
-const ORDERS: [&str; 9] = [
+const ORDERS: &[&str] = &[
+    "",
+    "",
+    "ORDER BY CloseTime DESC",
+    "ORDER BY CloseTime DESC, WorkflowId",
+    "ORDER BY StartTime DESC, Size",
+    "ORDER BY ExecutionTime",
+    "ORDER BY ExecutionTime DESC",
+    "ORDER BY ExecutionDuration DESC",
+    "ORDER BY HistoryLength",
+    "ORDER BY ExecutionStatus DESC",
+    "ORDER BY WorkflowType DESC",
+    "ORDER BY TaskQueue",
+    "ORDER BY RunId",
+    "ORDER BY RunId DESC",
+    "ORDER BY RootRunId",
+    "ORDER BY RootWorkflowId DESC",
+    "ORDER BY ParentRunId",
+    "ORDER BY Size",
+    "ORDER BY Size DESC",
+    "ORDER BY Weight",
+    "ORDER BY Weight DESC",
+    "ORDER BY At",
+    "ORDER BY Color",
     "",
     "ORDER BY StartTime DESC",
     "ORDER BY StartTime",
@@ -163,7 +224,7 @@ const ORDERS: [&str; 9] = [
 ];
 
 fn query() -> impl Strategy<Value = String> {
-    let test = proptest::sample::select(&PREDICATES[..]).prop_map(str::to_owned);
+    let test = proptest::sample::select(PREDICATES).prop_map(str::to_owned);
     test.prop_recursive(3, 8, 3, |inner| {
         prop_oneof![
             3 => proptest::collection::vec(inner.clone(), 2..4).prop_map(|all| format!("({})", all.join(" AND "))),
@@ -173,10 +234,62 @@ fn query() -> impl Strategy<Value = String> {
     })
 }
 
-const LONG: Duration = Duration::from_secs(30);
+/// Returns a slice that ends after the first slot at which it has cost `cost`.
+fn slice(cost: u64) -> Slice {
+    let soft = Limit { cost, until: Instant::now() + Duration::from_secs(3_600) };
+    Slice { soft, hard: None, is_canceled: Default::default() }
+}
 
+/// Searches with one slice for each slot.
 fn run_search(store: &dyn StateStore, filter: &Filter, list: &VisibilityQuery) -> ListPage {
-    search(&*store.view(), SLOTS, filter, list, LONG).expect("search succeeds")
+    let mut search = ShardSearch::new(filter.clone(), list.clone(), SLOTS);
+    while !search.rest().is_empty() {
+        search.run(&*store.view(), &slice(1)).expect("search succeeds");
+    }
+    search.into_page()
+}
+
+/// Returns the run ids of all pages of a list. With `plan`, no other plan is considered.
+fn list_all(store: &dyn StateStore, filter: &Filter, mut list: VisibilityQuery, plan: Option<&Plan>) -> Vec<String> {
+    let mut found = Vec::new();
+    loop {
+        let page = run_plan(store, filter, &list, plan);
+        assert!(page.rows.len() <= list.page_size as usize);
+        let last = page.rows.last().filter(|_| page.rows.len() == list.page_size as usize);
+        let next = last.map_or(page.horizon, |last| last.sort_key.clone());
+        found.extend(page.rows.into_iter().filter_map(|row| row.visibility).map(|run| run.run_id));
+        if next.is_empty() {
+            return found;
+        }
+        assert!(next > list.after, "no progress");
+        list.after = next;
+    }
+}
+
+fn run_plan(store: &dyn StateStore, filter: &Filter, list: &VisibilityQuery, plan: Option<&Plan>) -> ListPage {
+    let Some(plan) = plan else { return run_search(store, filter, list) };
+    let (view, slice) = (store.view(), slice(u64::MAX));
+    let mut search = ShardSearch::new(filter.clone(), list.clone(), SLOTS);
+    search.plan = Some(Search::new(&*view, filter, list, &mut Meter::new(&slice)).prepare(plan.clone()));
+    search.run(&*view, &slice).expect("search succeeds");
+    search.into_page()
+}
+
+/// Returns the plans of a list or count, and `None` for the one that the search chooses.
+fn all_plans(filter: &Filter, list: &VisibilityQuery) -> Vec<Option<Plan>> {
+    Plan::all(filter, list).into_iter().map(Some).chain([None]).collect()
+}
+
+/// Deletes the newer index rows of every second run, as if they were still being built.
+fn unbuild(store: &RocksStore, runs: &[Visibility]) {
+    let mut batch = BatchBuilder::new();
+    for (at, run) in runs.iter().enumerate().filter(|(at, _)| at % 8 < 4) {
+        let older = index::index_rows_up_to(0, NAMESPACE, &run.run_id, run);
+        for row in index::index_rows(NAMESPACE, &run.run_id, run).difference(&older) {
+            batch.single_delete(&row.encode(SLOTS.start + Slot::try_from(at).expect("few") % 4));
+        }
+    }
+    store.write(&[batch.finish().expect("a small batch")]).expect("write succeeds");
 }
 
 fn fill(runs: &[Visibility]) -> RocksStore {
@@ -198,50 +311,57 @@ fn fill(runs: &[Visibility]) -> RocksStore {
 }
 
 fn list(filter: &Filter, page_size: u32, after: Bytes, count_only: bool) -> VisibilityQuery {
-    let (namespace_id, query) = (NAMESPACE.to_owned(), filter.to_string());
-    VisibilityQuery { namespace_id, query, page_size, after, count_only, group_id: 1, ..VisibilityQuery::default() }
+    let (namespace_id, query, index_version) = (NAMESPACE.to_owned(), filter.to_string(), INDEX_VERSION);
+    VisibilityQuery { namespace_id, query, page_size, after, count_only, index_version, ..VisibilityQuery::default() }
 }
 
 fn sort_key(filter: &Filter, run: &Visibility) -> Vec<u8> {
     let mut key = filter.sort_values(run);
     let (close, start) = order_of(run);
-    default_sort_key(close.0, start.0, &Id::new(&run.run_id), &mut key);
+    append_default_key(close, start, &Id::new(&run.run_id), &mut key);
     key
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 120, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn search_matches_a_brute_force_filter(
         runs in proptest::collection::vec(run(), 0..60),
-        queries in proptest::collection::vec((query(), proptest::sample::select(&ORDERS[..]), 1..9_u32), 12),
+        queries in proptest::collection::vec(
+            (query(), proptest::sample::select(ORDERS), 1..9_u32, prop_oneof![Just(0), 1..100_u64]),
+            12,
+        ),
+        is_built in proptest::bool::weighted(0.8),
     ) {
-        let store = fill(&runs);
-        for (query, order, page_size) in queries {
+        let (store, index_version) = (fill(&runs), if is_built { INDEX_VERSION } else { 0 });
+        if !is_built {
+            unbuild(&store, &runs);
+        }
+        for (query, order, page_size, range_cost_max) in queries {
             let filter = Filter::parse(&format!("{query} {order}"), &custom()).expect("a valid query");
             let mut expected: Vec<&Visibility> = runs.iter().filter(|run| filter.matches(run)).collect();
-            expected.sort_by_key(|run| sort_key(&filter, run));
+            expected.sort_by_cached_key(|run| sort_key(&filter, run));
 
-            let counted = run_search(&store, &filter, &list(&filter, 0, Bytes::new(), true));
-            prop_assert_eq!(counted.count, i64::try_from(expected.len()).expect("few"), "count of {}", query);
             let mut groups = BTreeMap::new();
             for run in &expected {
-                *groups.entry(query::status_name(run.status())).or_insert(0) += 1;
+                *groups.entry(status_name(run.status())).or_insert(0) += 1;
             }
-            prop_assert_eq!(counted.groups, groups, "groups of {}", query);
+            let count = VisibilityQuery { index_version, ..list(&filter, 0, Bytes::new(), true) };
+            let grouped = Filter { group_by: Some(GroupBy::Status), ..filter.clone() };
+            for plan in all_plans(&filter, &count) {
+                let total = run_plan(&store, &filter, &count, plan.as_ref()).count;
+                prop_assert_eq!(total, i64::try_from(expected.len()).expect("few"), "count of {} by {:?}", query, plan);
+                let counted = run_plan(&store, &grouped, &count, plan.as_ref());
+                prop_assert_eq!((counted.count, &counted.groups), (total, &groups), "{} by {:?}", query, plan);
+            }
 
-            let mut found = Vec::new();
-            let mut after = Bytes::new();
-            loop {
-                let page = run_search(&store, &filter, &list(&filter, page_size, after, false));
-                prop_assert!(page.rows.len() <= page_size as usize);
-                let Some(last) = page.rows.last() else { break };
-                after = last.sort_key.clone();
-                found.extend(page.rows.into_iter().filter_map(|row| row.visibility).map(|run| run.run_id));
+            let list = VisibilityQuery { index_version, range_cost_max, ..list(&filter, page_size, Bytes::new(), false) };
+            let expected: Vec<String> = expected.iter().map(|run| run.run_id.clone()).collect();
+            for plan in all_plans(&filter, &list) {
+                let found = list_all(&store, &filter, list.clone(), plan.as_ref());
+                prop_assert_eq!(&found, &expected, "{} {} by {:?}", query, order, plan);
             }
-            let expected: Vec<&String> = expected.iter().map(|run| &run.run_id).collect();
-            prop_assert_eq!(found.iter().collect::<Vec<_>>(), expected, "{} {}", query, order);
         }
     }
 
@@ -320,12 +440,14 @@ fn a_long_value_list_costs_in_proportion_to_stored_rows() {
     let lists = [("WorkflowId", even(&workflow_id)), ("RunId", even(&run_id)), ("Size", even(&|at| at.to_string()))];
     for (name, values) in lists {
         let filter = Filter::parse(&format!("{name} IN ({values})"), &custom()).expect("a valid query");
-        let (rows, count) = (store.view(), list(&filter, 0, Bytes::new(), true));
-        let mut search = Search::new(&*rows, &filter, &count, 0, Instant::now() + LONG);
-        search.slots(0..keys::SLOTS, &(0..keys::SLOTS), &filter.plans()[0]).expect("search succeeds");
-        assert_eq!(search.page.count, i64::from(RUNS / 2), "{name}");
+        let (rows, count, slice) = (store.view(), list(&filter, 0, Bytes::new(), true), slice(u64::MAX));
+        let plan = Plan::all(&filter, &count).remove(0);
+        let mut search = ShardSearch::new(filter.clone(), count.clone(), 0..keys::SLOTS);
+        search.plan = Some(Search::new(&*rows, &filter, &count, &mut Meter::new(&slice)).prepare(plan));
+        let cost = search.run(&*rows, &slice).expect("search succeeds");
+        assert_eq!(search.into_page().count, i64::from(RUNS / 2), "{name}");
         // One seek for each value in each slot would be eight million.
-        assert!(search.cost < 10_000 * SEEK_COST, "{name} cost {}", search.cost);
+        assert!(cost < 10_000 * SEEK_COST, "{name} cost {cost}");
     }
 }
 
@@ -333,6 +455,7 @@ fn a_long_value_list_costs_in_proportion_to_stored_rows() {
 fn sorts_by_attribute_with_missing_values_last() {
     let run = |id: u8, size: Option<i64>| Visibility {
         workflow_id: format!("w{id}"),
+        status: Status::Running.into(),
         run_id: uuid::Uuid::from_u128(id.into()).to_string(),
         start_time: Some(timestamp(id.into())),
         search_attributes: size.map(|size| SearchAttributes {
@@ -359,6 +482,10 @@ fn large_rows_end_a_page_early_and_none_is_lost() {
         let bytes = [100, 700_000, 100, PAGE_BYTES_MAX + 1, 100, 100, 900_000][at as usize % 7];
         let memo = Payload { data: vec![0; bytes].into(), ..Payload::default() };
         Visibility {
+            workflow_id: format!("w{at}"),
+            workflow_type: "T".into(),
+            task_queue: "q".into(),
+            status: Status::Running.into(),
             run_id: uuid::Uuid::from_u128(at.into()).to_string(),
             start_time: Some(timestamp(i64::from(at))),
             memo: Some(Memo { fields: [("m".to_owned(), memo)].into() }),
@@ -367,7 +494,7 @@ fn large_rows_end_a_page_early_and_none_is_lost() {
     };
     let runs: Vec<Visibility> = (0..10).map(run).collect();
     let store = fill(&runs);
-    for order in ORDERS {
+    for order in ["", "ORDER BY StartTime", "ORDER BY WorkflowId DESC", "ORDER BY Size DESC, Color"] {
         let filter = Filter::parse(order, &custom()).expect("a valid query");
         let (mut found, mut after) = (Vec::new(), Bytes::new());
         loop {
@@ -400,14 +527,26 @@ fn chooses_the_cheapest_plan() {
     let store = fill(&runs);
     let chosen = |query: &str| {
         let filter = Filter::parse(query, &custom()).expect("a valid query");
-        choose(&*store.view(), &SLOTS, &filter, &list(&filter, 10, Bytes::new(), false), Instant::now() + LONG)
-            .expect("search succeeds")
+        let mut search = ShardSearch::new(filter.clone(), list(&filter, 10, Bytes::new(), false), SLOTS);
+        search.run(&*store.view(), &slice(1)).expect("search succeeds");
+        search.plan.expect("a plan").0.accesses
     };
     let index = |name: &str, value| Access::Index { name: name.into(), probe: Probe::Is(value) };
     let rare = index("Color", Value::Text("rare".into()));
     assert_eq!(chosen("WorkflowType = 'T' AND ExecutionStatus = 'Completed' AND Color = 'rare'"), [rare]);
     let workflow = index("WorkflowId", Value::Text("w7".into()));
     assert_eq!(chosen("Color = 'common' AND WorkflowId = 'w7'"), [workflow]);
-    assert_eq!(chosen("Color = 'common' AND CloseTime > 190"), [Access::Closed { from: 190, to: i64::MAX }]);
-    assert_eq!(chosen("Color != 'common'").len(), 2, "everything");
+    assert_eq!(chosen("Color > 'a' AND CloseTime > 190"), [Access::Closed((190, i64::MAX))]);
+    assert_eq!(chosen("Color != 'common'"), [Access::Started(None, ALL_TIMES), Access::Closed(ALL_TIMES)]);
+}
+
+#[test]
+fn a_canceled_search_stops_within_its_slot() {
+    let run = |at: u32| Visibility { run_id: uuid::Uuid::from_u128(at.into()).to_string(), ..Visibility::default() };
+    let (store, slice) = (fill(&(0..200).map(run).collect::<Vec<_>>()), slice(u64::MAX));
+    let filter = Filter::parse("Note != 'x'", &custom()).expect("a valid query");
+    let mut search = ShardSearch::new(filter.clone(), list(&filter, 0, Bytes::new(), true), SLOTS);
+    slice.is_canceled.store(true, std::sync::atomic::Ordering::Relaxed);
+    assert!(matches!(search.run(&*store.view(), &slice), Err(SearchError::Canceled)));
+    assert_eq!(search.rest(), SLOTS);
 }

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::time::Instant;
 
 use bristlecone_machine::stuck::keyword_list;
 use bristlecone_proto::node::TaskKind;
@@ -16,7 +15,8 @@ use bristlecone_query::{Filter, Probe, Value, WAITING_FOR};
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, KeyRange, Read};
 
-use super::SearchError;
+use super::meter::{Meter, SEEK_COST};
+use super::{SearchError, visit};
 
 /// The kinds of task, each with the text that precedes the queue's name in a value.
 const PREFIXES: [(u8, &str); 2] =
@@ -40,13 +40,13 @@ impl Waiting {
         run: &mut Visibility,
         store: &dyn Read,
         (slot, namespace_id): (Slot, &str),
-        deadline: Instant,
+        meter: &mut Meter<'_>,
     ) -> Result<(), SearchError> {
         if self.probes.is_empty() || run.close_time.is_some() {
             return Ok(());
         }
         if self.slot != Some(slot) {
-            self.load(store, slot, namespace_id, deadline)?;
+            self.load(store, slot, namespace_id, meter)?;
         }
         if let Some(values) = self.values.get(&Id::new(&run.run_id).into_owned()) {
             let attributes = run.search_attributes.get_or_insert_default();
@@ -55,10 +55,20 @@ impl Waiting {
         Ok(())
     }
 
-    fn load(&mut self, store: &dyn Read, slot: Slot, namespace_id: &str, deadline: Instant) -> Result<(), SearchError> {
+    fn load(
+        &mut self,
+        store: &dyn Read,
+        slot: Slot,
+        namespace_id: &str,
+        meter: &mut Meter<'_>,
+    ) -> Result<(), SearchError> {
         self.values.clear();
+        self.slot = None;
+        let mut cursor = store.cursor(&keys::one_slot(slot))?;
         for range in self.probes.iter().filter_map(|probe| task_rows(slot, namespace_id, probe)) {
-            store.scan(&range, Direction::Forward, &mut |key, _| {
+            meter.spend(SEEK_COST)?;
+            visit(&mut *cursor, &range, Direction::Forward, &mut |key, _| {
+                meter.spend(1)?;
                 if let Ok((_, Key::Task { kind, queue, run, .. })) = Key::parse(key)
                     && let Some((_, prefix)) = PREFIXES.iter().find(|(known, _)| *known == kind)
                 {
@@ -68,11 +78,8 @@ impl Waiting {
                         values.push(value);
                     }
                 }
-                if Instant::now() > deadline { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                Ok(ControlFlow::Continue(()))
             })?;
-            if Instant::now() > deadline {
-                return Err(SearchError::TooLong);
-            }
         }
         self.slot = Some(slot);
         Ok(())

@@ -1,7 +1,7 @@
 //! Adds to the metadata what the shards have seen and the surviving copy of the metadata has not.
 
 use bristlecone_engine::metadata::decide;
-use bristlecone_machine::time::{duration, timestamp};
+use bristlecone_machine::time::{duration, nanos, timestamp};
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
 use bristlecone_storage::runtime::UnixNanos;
@@ -12,12 +12,23 @@ use super::{Reconciliation, VISIBILITY_TABLE};
 
 /// The retention of a recreated namespace, whose own is unknown: 90 days.
 const RETENTION_NANOS: i64 = 90 * 86_400 * 1_000_000_000;
+/// More than the clocks of the metadata's and a shard's leaders can differ.
+const CLOCK_MARGIN_NANOS: i64 = 60 * 1_000_000_000;
 
 impl Reconciliation<'_> {
     /// Raises the cluster's feature level to that of its most advanced shard, which accepts no writes at a lower one.
     pub(super) fn raise_feature_level(&mut self, feature_level: u32) {
         if feature_level > self.meta.cluster.feature_level {
             self.meta.cluster.feature_level = feature_level;
+            self.put(META_SLOT, &Key::Cluster, &self.meta.cluster.clone());
+        }
+    }
+
+    /// Has the visibility indexes built again if some slot may be from before their last build.
+    pub(super) fn lower_index_version(&mut self) {
+        let Some(built) = self.meta.cluster.index_built.as_ref().map(nanos) else { return };
+        if self.reach.range(..SLOTS).any(|(_, reach)| reach.last_write < built.saturating_add(CLOCK_MARGIN_NANOS)) {
+            (self.meta.cluster.index_version, self.meta.cluster.index_built_slots) = (0, 0);
             self.put(META_SLOT, &Key::Cluster, &self.meta.cluster.clone());
         }
     }

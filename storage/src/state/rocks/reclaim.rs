@@ -2,28 +2,29 @@
 //!
 //! # Contract
 //! This only compacts, so it changes no row and blocks no write. Compacting a range frees its table files. A blob file
-//! holds the large values of all slots, so it is freed only when the other values have been copied out of it. The disk
-//! may be nearly full, so that happens in rounds which each use at most half of the free space.
+//! holds the large values of all slots, so it is freed only when the other values have been copied out of it.
+//! `garbage.rs` decides when either is worth it.
 //!
 //! A compaction that fills the disk stops the store. So RocksDB's own compactions copy only as many blob files as fit,
 //! and are suspended while not even their table files would. Its own flushes are suspended likewise, from the next
 //! memtable on: a start on a full disk replays the log, and would otherwise fail at the same flush each time.
 //!
-//! A marker file exists while there is work. After a restart the ranges are unknown, so all keys are compacted.
+//! A marker file exists while there is requested work. After a restart the ranges are unknown, so all keys are compacted.
 
 use std::ffi::CStr;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 
 use super::divide_keys;
-use super::tuning::{BLOB_GC_SHARE, RocksOptions, flush_triggers};
+use super::garbage::{self, Round, Sizes, Table};
+use super::tuning::{RocksOptions, flush_triggers};
 use crate::state::range::KeyRange;
 use crate::vfs::{RealVfs, Vfs};
 
@@ -31,11 +32,10 @@ use crate::vfs::{RealVfs, Vfs};
 const MARKER: &str = "RECLAIMING";
 /// How often to check the free space, and whether the views that predate a deletion have closed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The most table files that one compaction writes, in bytes: level 0 and the level below it.
+/// The most table files that one compaction usually writes, in bytes: level 0 and the level below it.
 const COMPACTION_BYTES_MAX: u64 = 600 << 20;
-/// Blob files are rewritten if at least this percentage of the store is garbage in them, or if the garbage
-/// is a quarter of the free space.
-const GARBAGE_PERCENT_MIN: u64 = 5;
+/// A purge has ended once no tombstones of it have been flushed for this long, which is two flush intervals.
+const PURGE_PAUSE_MAX: Duration = Duration::from_secs(125);
 /// The most data that one compaction should rewrite, because RocksDB's own compactions wait for it.
 const PART_BYTES_MAX: u64 = 512 << 20;
 
@@ -59,7 +59,16 @@ impl Reclaimer {
         flushes: bool,
     ) -> io::Result<Self> {
         let (sender, requests) = mpsc::channel();
-        let mut worker = Worker { db: Arc::clone(&db), directory, is_on_disk, options, flushes, allowed: None };
+        let mut worker = Worker {
+            db: Arc::clone(&db),
+            directory,
+            is_on_disk,
+            options,
+            flushes,
+            compacts: false,
+            blob_options: (0.0, None),
+            purge: Purge { table_bytes: 0, tombstones: 0, percent: 0, since: Instant::now() },
+        };
         worker.limit_compactions(worker.free_bytes());
         if is_on_disk && worker.directory.join(MARKER).exists() {
             drop(sender.send((KeyRange::all(), 0)));
@@ -94,15 +103,30 @@ struct Worker {
     options: RocksOptions,
     /// Whether RocksDB flushes a full memtable by itself.
     flushes: bool,
-    /// The share of the blob files that RocksDB's own compactions may copy, or `None` while they are suspended.
-    allowed: Option<f64>,
+    /// Whether RocksDB compacts by itself.
+    compacts: bool,
+    /// The share of the blob files that compactions empty, and the garbage ratio in them that starts a compaction.
+    blob_options: (f64, Option<f64>),
+    purge: Purge,
+}
+
+/// The tombstones that purges have left, as of when the table files had `table_bytes`.
+struct Purge {
+    table_bytes: u64,
+    tombstones: u64,
+    percent: u64,
+    /// When `tombstones` last changed.
+    since: Instant,
 }
 
 impl Worker {
     fn run(mut self, requests: &mpsc::Receiver<Deletion>) {
         let (mut waiting, marker): (Vec<Deletion>, _) = (Vec::new(), self.directory.join(MARKER));
+        // The ranges that are left to compact, and whether the work was requested.
+        let (mut parts, mut is_urgent): (Vec<KeyRange>, _) = (Vec::new(), false);
+        let mut pause = CHECK_INTERVAL;
         loop {
-            match requests.recv_timeout(CHECK_INTERVAL) {
+            match requests.recv_timeout(std::mem::replace(&mut pause, CHECK_INTERVAL)) {
                 Ok(deletion) => waiting.extend(requests.try_iter().chain([deletion])),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -111,35 +135,64 @@ impl Worker {
             self.limit_flushes(free, unflushed);
             self.limit_compactions(free);
             // Compacting a range begins with a flush, whose failure would stop the store.
-            if waiting.is_empty() || free <= unflushed + compaction_bytes(&self.db) {
+            let has_room = free > unflushed + compaction_bytes(&self.db, &self.options);
+            if has_room && !waiting.is_empty() {
+                if self.is_on_disk {
+                    // A full disk, which may refuse even this file, is no reason not to free space.
+                    drop(fs::write(&marker, []));
+                }
+                // These come first.
+                let due = self.take_due(&mut waiting);
+                parts.retain(|part| !due.contains(part));
+                parts.extend(due);
+                is_urgent = true;
+            }
+            if has_room && parts.is_empty() && self.is_purge_due() {
+                parts = self.all_keys();
+            }
+            if let Some(part) = parts.pop_if(|_| has_room) {
+                self.compact(&part);
+                pause = Duration::ZERO;
                 continue;
             }
-            if self.is_on_disk {
-                // A full disk, which may refuse even this file, is no reason not to free space.
-                drop(fs::write(&marker, []));
-            }
-            // A compaction keeps the rows that an open view can see.
-            let oldest_view = self.property(c"rocksdb.oldest-snapshot-sequence");
-            let is_due = |(_, deleted): &mut Deletion| oldest_view == 0 || oldest_view >= *deleted;
-            let due: Vec<Deletion> = waiting.extract_if(.., is_due).collect();
-            if due.is_empty() {
-                continue;
-            }
-            let is_all = due.iter().any(|(range, _)| *range == KeyRange::all());
-            let ranges = due.into_iter().map(|(range, _)| range).collect();
-            for range in if is_all { divide_keys(self.stored_bytes(), PART_BYTES_MAX) } else { ranges } {
-                self.compact(&range, 0.0);
-            }
-            let outcome = self.rewrite_blob_files();
-            match (requests.try_recv(), outcome) {
-                // The compactions were cancelled.
-                (Err(TryRecvError::Disconnected), _) => return,
-                (Ok(deletion), _) => waiting.push(deletion),
-                (_, Err(error)) => tracing::warn!(%error, "failed to free the disk space of deleted rows"),
-                (_, Ok(())) if waiting.is_empty() => drop(fs::remove_file(&marker)),
-                (_, Ok(())) => {}
+            let is_collecting = self.collect_blobs(free, is_urgent);
+            if is_urgent && !is_collecting && waiting.is_empty() && parts.is_empty() {
+                drop(fs::remove_file(&marker));
+                is_urgent = false;
             }
         }
+    }
+
+    /// Removes the deletions that no open view predates, because a compaction keeps the rows that a view can see.
+    fn take_due(&self, waiting: &mut Vec<Deletion>) -> Vec<KeyRange> {
+        let oldest_view = self.property(c"rocksdb.oldest-snapshot-sequence");
+        let due = waiting.extract_if(.., |(_, deleted)| oldest_view == 0 || oldest_view >= *deleted);
+        let ranges: Vec<KeyRange> = due.map(|(range, _)| range).collect();
+        if ranges.contains(&KeyRange::all()) { self.all_keys() } else { ranges }
+    }
+
+    fn all_keys(&self) -> Vec<KeyRange> {
+        divide_keys(self.property(c"rocksdb.live-sst-files-size"), PART_BYTES_MAX)
+    }
+
+    fn is_purge_due(&mut self) -> bool {
+        let table_bytes = self.property(c"rocksdb.live-sst-files-size");
+        // Listing thousands of files takes milliseconds.
+        if std::mem::replace(&mut self.purge.table_bytes, table_bytes) != table_bytes {
+            let tables = self.db.live_files().unwrap_or_default().into_iter();
+            let (tombstones, percent) = garbage::purged(tables.map(|file| Table {
+                bytes: file.size as u64,
+                entries: file.num_entries,
+                tombstones: file.num_deletions,
+            }));
+            let since = if tombstones == self.purge.tombstones { self.purge.since } else { Instant::now() };
+            self.purge = Purge { table_bytes, tombstones, percent, since };
+        }
+        let is_due = garbage::justifies_compaction(self.purge.percent, self.purge.since.elapsed() >= PURGE_PAUSE_MAX);
+        if is_due {
+            self.purge.percent = 0;
+        }
+        is_due
     }
 
     fn free_bytes(&self) -> u64 {
@@ -154,78 +207,69 @@ impl Worker {
         }
     }
 
-    /// Adjusts RocksDB's own compactions to the `free` bytes.
+    /// Suspends RocksDB's own compactions while they do not fit into the `free` bytes.
     fn limit_compactions(&mut self, free: u64) {
-        if !self.is_on_disk {
-            return;
+        let compacts = free >= compaction_bytes(&self.db, &self.options);
+        if self.is_on_disk && std::mem::replace(&mut self.compacts, compacts) != compacts {
+            drop(self.db.set_options(&[("disable_auto_compactions", &(!compacts).to_string())]));
         }
-        let allowed = free.checked_sub(compaction_bytes(&self.db)).map(|left| {
-            let fitting = left as f64 / 2.0 / (self.property(c"rocksdb.live-blob-file-size") + 1) as f64;
-            // Round down, because each change writes an options file.
-            ((fitting * 100.0).floor() / 100.0).min(BLOB_GC_SHARE)
+    }
+
+    /// Has RocksDB empty the blob files of the current round. Returns whether it starts compactions for them.
+    fn collect_blobs(&mut self, free: u64, is_urgent: bool) -> bool {
+        let sizes = Sizes {
+            tables: self.property(c"rocksdb.live-sst-files-size"),
+            blobs: self.property(c"rocksdb.live-blob-file-size"),
+            blob_garbage: self.property(c"rocksdb.live-blob-file-garbage-size"),
+            free: free.saturating_sub(compaction_bytes(&self.db, &self.options)),
+        };
+        let count = self.property(c"rocksdb.num-blob-files");
+        let round = sizes.round(is_urgent, || match self.is_on_disk {
+            true => self.blob_file_sizes().unwrap_or_default(),
+            false => (0..count).map(|_| sizes.blobs / count).collect(),
         });
-        if std::mem::replace(&mut self.allowed, allowed) != allowed {
-            self.set_blob_share(allowed.unwrap_or(0.0));
-            drop(self.db.set_options(&[("disable_auto_compactions", &allowed.is_none().to_string())]));
+        self.set_round(round, count);
+        round.is_forced && round.files > 0
+    }
+
+    /// Expresses a round in RocksDB's terms, for a store with `count` blob files.
+    fn set_round(&mut self, round: Round, count: u64) {
+        // RocksDB takes a share of the files and rounds it down.
+        let files_at = |share: f64| (share * count as f64) as usize;
+        let share = match round.files {
+            0 => 0.0,
+            files if files == files_at(self.blob_options.0) => self.blob_options.0,
+            files => ((files as f64 + 0.5) / count as f64).min(1.0),
+        };
+        // The oldest files may have no garbage themselves. A round of all files ends by itself once none is left.
+        let threshold = (round.is_forced && round.files > 0).then_some(if share < 1.0 { 0.0 } else { 0.001 });
+        // Each change writes an options file. RocksDB applies it even if that fails, and the file is never read.
+        if std::mem::replace(&mut self.blob_options, (share, threshold)) != (share, threshold) {
+            drop(self.db.set_options(&[
+                ("blob_garbage_collection_age_cutoff", &share.to_string()),
+                ("blob_garbage_collection_force_threshold", &threshold.unwrap_or(1.0).to_string()),
+            ]));
         }
     }
 
-    fn set_blob_share(&self, share: f64) {
-        // RocksDB applies an option even if it cannot write its options file, and that file is never read.
-        drop(self.db.set_options(&[("blob_garbage_collection_age_cutoff", &share.to_string())]));
-    }
-
-    fn rewrite_blob_files(&self) -> io::Result<()> {
-        let bytes = self.stored_bytes();
-        let mut garbage = self.property(c"rocksdb.live-blob-file-garbage-size");
-        if garbage * 100 <= bytes * GARBAGE_PERCENT_MIN && garbage < RealVfs.space(&self.directory)?.free / 4 {
-            return Ok(());
-        }
-        let newest = self.blob_files()?.last().map_or(0, |(number, _)| *number);
-        let mut rewritten = 0;
-        while rewritten < newest && garbage > 0 {
-            let room = RealVfs.space(&self.directory)?.free / 4;
-            let files = self.blob_files()?.into_iter().filter(|(number, _)| *number > rewritten);
-            let live = self.property(c"rocksdb.live-blob-file-size").saturating_sub(garbage);
-            let last =
-                if live <= room { newest } else { last_that_fits(files, room).ok_or(io::ErrorKind::StorageFull)? };
-            for part in divide_keys(bytes, room.clamp(1, PART_BYTES_MAX)) {
-                if RealVfs.space(&self.directory)?.free < room * 2 {
-                    return Err(io::ErrorKind::StorageFull.into());
-                }
-                // RocksDB takes a share of the files and rounds it down, and each compaction adds files.
-                let files = self.blob_files()?;
-                let due = files.iter().filter(|(number, _)| *number <= last).count();
-                self.compact(&part, ((due as f64 + 0.5) / files.len() as f64).min(1.0));
-            }
-            (rewritten, garbage) = (last, self.property(c"rocksdb.live-blob-file-garbage-size"));
-        }
-        Ok(())
-    }
-
-    /// Compacts `range`, and copies its values out of the oldest `blob_share` of the blob files. RocksDB reports a
-    /// failure to the next write or flush.
-    fn compact(&self, range: &KeyRange, blob_share: f64) {
+    /// Compacts `range`. RocksDB reports a failure to the next write or flush.
+    fn compact(&mut self, range: &KeyRange) {
+        // This thread cannot end the round while it waits.
+        self.set_round(Round::default(), 0);
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.set_blob_share(blob_share);
         self.db.compact_range_opt(Some(&range.start), Some(&range.end), &options);
-        self.set_blob_share(self.allowed.unwrap_or(BLOB_GC_SHARE));
     }
 
-    /// Returns the number and size of each blob file, oldest first.
-    fn blob_files(&self) -> io::Result<Vec<(u64, u64)>> {
+    /// Returns the size of each blob file, oldest first.
+    fn blob_file_sizes(&self) -> io::Result<Vec<u64>> {
         let describe = |entry: fs::DirEntry| {
             Some((entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?, entry.metadata().ok()?.len()))
         };
         let mut files: Vec<(u64, u64)> = fs::read_dir(&self.directory)?.flatten().filter_map(describe).collect();
         files.sort_unstable();
-        Ok(files)
-    }
-
-    fn stored_bytes(&self) -> u64 {
-        self.property(c"rocksdb.live-sst-files-size") + self.property(c"rocksdb.live-blob-file-size")
+        Ok(files.into_iter().map(|(_, bytes)| bytes).collect())
     }
 
     fn property(&self, name: &CStr) -> u64 {
@@ -238,27 +282,8 @@ pub(super) fn free_bytes(directory: &Path) -> u64 {
     RealVfs.space(directory).map_or(u64::MAX, |space| space.free)
 }
 
-/// Returns the free bytes that a compaction may need for table files.
-pub(super) fn compaction_bytes(db: &DB) -> u64 {
-    db.property_int_value(c"rocksdb.live-sst-files-size").ok().flatten().unwrap_or(0).min(COMPACTION_BYTES_MAX)
-}
-
-/// Returns the number of the last file that fits into `room` bytes together with all earlier ones.
-fn last_that_fits(files: impl Iterator<Item = (u64, u64)>, mut room: u64) -> Option<u64> {
-    let fitting = files.map_while(|(number, bytes)| {
-        room = room.checked_sub(bytes)?;
-        Some(number)
-    });
-    fitting.last()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_round_takes_only_the_files_that_fit() {
-        let last = |room| last_that_fits([(7, 10), (8, 30), (9, 1)].into_iter(), room);
-        assert_eq!([9, 39, 41].map(last), [None, Some(7), Some(9)]);
-    }
+/// Returns the free bytes that the compactions may need for table files.
+pub(super) fn compaction_bytes(db: &DB, options: &RocksOptions) -> u64 {
+    let tables = db.property_int_value(c"rocksdb.live-sst-files-size").ok().flatten().unwrap_or(0);
+    tables.min(options.compactions() * COMPACTION_BYTES_MAX)
 }

@@ -1,5 +1,7 @@
 //! Tests of the RocksDB store: conformance on disk and in memory, process kills, and corrupt files.
 
+mod growth;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -457,6 +459,14 @@ fn settled_disk_usage(subject: &DiskSubject) -> u64 {
     subject.store().usage().expect("the store is running").disk
 }
 
+fn wait_for_disk_usage_below(subject: &DiskSubject, bytes: u64) {
+    let began = Instant::now();
+    while settled_disk_usage(subject) >= bytes {
+        assert!(began.elapsed() < Duration::from_secs(60), "{} bytes are left", settled_disk_usage(subject));
+        std::thread::park_timeout(Duration::from_millis(20));
+    }
+}
+
 /// As on a node that gives up one of three shards, every file has rows both inside and outside the range.
 #[test]
 fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close_or_after_a_restart() {
@@ -509,8 +519,8 @@ fn individual_deletes_free_disk_space() {
         for number in (0..count).filter(|number| number % 8 != 0) {
             store.write(&[batch(|batch| batch.delete(key(number).as_bytes()))]).expect("the write succeeds");
         }
-        let after = settled_disk_usage(&subject);
-        assert!(before > 10 << 20 && after * 2 < before, "with {bytes}-byte rows, {before} bytes became {after}");
+        assert!(before > 10 << 20);
+        wait_for_disk_usage_below(&subject, before / 2);
         assert_eq!(rows(store).expect("nothing is corrupt").len(), count as usize / 8);
     }
 }

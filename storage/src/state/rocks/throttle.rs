@@ -6,10 +6,12 @@
 //!
 //! RocksDB stops all writes while level 0 has too many files. The files of a snapshot usually go there, and compacting
 //! them can take minutes, so the throttle raises that limit by their number until they are gone.
+//!
+//! The throttle also measures the *pressure*, which lets the node slow new work before RocksDB slows all writes.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -26,6 +28,11 @@ pub(super) const L0_TRIGGER_BUSY: i32 = 32;
 /// while a large compaction runs.
 pub(super) const L0_SLOWDOWN: i32 = 2 * L0_TRIGGER_BUSY;
 pub(super) const L0_STOP: i32 = 3 * L0_TRIGGER_BUSY;
+/// The pressure rises from this many level-0 files, and from these bytes that compactions have yet to rewrite.
+const L0_PRESSURE: u64 = 40;
+const PENDING_BYTES_PRESSURE: u64 = 16 << 30;
+/// RocksDB's default for slowing writes.
+const PENDING_BYTES_SLOWDOWN: u64 = 64 << 30;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The load is heavy if this many rows are written per CPU core in one sample interval. That is equivalent to about 700
 /// workflow starts. Rows count before they are coalesced, because the store is flushed as the Raft log grows.
@@ -39,6 +46,7 @@ pub(super) struct CompactionThrottle {
     thread: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
     /// How many level-0 files do not count towards the limits for writes.
     exempt: Arc<Mutex<u64>>,
+    pressure: Arc<AtomicU8>,
 }
 
 impl CompactionThrottle {
@@ -50,16 +58,25 @@ impl CompactionThrottle {
         // The last process may have ended just after an ingest.
         let exempt = Arc::new(Mutex::new(0));
         set_exempt(&db, &mut exempt.lock(), level0_files(&db).saturating_sub(L0_TRIGGER_BUSY as u64));
-        let shared = Arc::clone(&exempt);
+        let (shared, pressure) = (Arc::clone(&exempt), Arc::<AtomicU8>::default());
+        let measured = Arc::clone(&pressure);
         let thread = thread::Builder::new().name("state-throttle".into()).spawn(move || {
             while stopped.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 monitor.sample(&db, written.load(Ordering::Relaxed));
                 let mut exempt = shared.lock();
-                let left = level0_files(&db).min(*exempt);
+                let files = level0_files(&db);
+                let left = files.min(*exempt);
                 set_exempt(&db, &mut exempt, left);
+                let pending = db.property_int_value(properties::ESTIMATE_PENDING_COMPACTION_BYTES).ok().flatten();
+                measured.store(pressure_of(files - left, pending.unwrap_or(0)), Ordering::Relaxed);
             }
         })?;
-        Ok(Self { thread: Some((stop, thread)), exempt })
+        Ok(Self { thread: Some((stop, thread)), exempt, pressure })
+    }
+
+    /// Returns the pressure in percent, as of the last sample.
+    pub fn pressure(&self) -> u8 {
+        self.pressure.load(Ordering::Relaxed)
     }
 
     /// Runs `ingest`, which adds this many `files` to `db`, without letting them stall later writes.
@@ -79,6 +96,12 @@ impl Drop for CompactionThrottle {
             drop(thread.join());
         }
     }
+}
+
+fn pressure_of(level0_files: u64, pending_bytes: u64) -> u8 {
+    let percent = |value: u64, from: u64, to: u64| (value.clamp(from, to) - from) * 100 / (to - from);
+    let of_files = percent(level0_files, L0_PRESSURE, L0_SLOWDOWN as u64);
+    of_files.max(percent(pending_bytes, PENDING_BYTES_PRESSURE, PENDING_BYTES_SLOWDOWN)) as u8
 }
 
 fn level0_files(db: &DB) -> u64 {
@@ -125,6 +148,12 @@ mod tests {
 
     use super::super::{RocksOptions, tuning};
     use super::*;
+
+    #[test]
+    fn the_pressure_rises_between_a_normal_load_and_a_stall() {
+        let pressures = [(L0_TRIGGER_BUSY as u64, 1 << 30), (52, 0), (8, 28 << 30), (L0_STOP as u64, 0)];
+        assert_eq!(pressures.map(|(files, pending)| pressure_of(files, pending)), [0, 50, 25, 100]);
+    }
 
     #[test]
     fn level_0_grows_to_a_bound_under_load_and_is_compacted_afterwards() {

@@ -2,8 +2,8 @@
 
 use rocksdb::statistics::StatsLevel;
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, Error, InfoLogger, LogLevel, LruCacheOptions, MergeOperands, Options,
-    SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Error, InfoLogger, LogLevel, LruCacheOptions,
+    MergeOperands, Options, SliceTransform,
 };
 
 use super::throttle;
@@ -18,7 +18,7 @@ pub struct RocksOptions {
     pub cache_bytes: usize,
     /// Maximum number of files that RocksDB keeps open.
     pub open_files_max: i32,
-    /// Threads for flushes and compactions, at least 2.
+    /// Threads for flushes and compactions, at least 2. A store on a small disk uses fewer.
     pub background_jobs: i32,
     /// Target size of a snapshot file.
     pub snapshot_file_bytes: u64,
@@ -27,18 +27,32 @@ pub struct RocksOptions {
 impl RocksOptions {
     /// Returns the defaults for a cluster node.
     pub fn server() -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         Self {
             memtable_bytes: 64 << 20,
             cache_bytes: 128 << 20,
-            open_files_max: 512,
-            background_jobs: 2,
+            open_files_max: 16_384,
+            // Two compactions even on a small machine, so that level 0 never waits for a lower one.
+            background_jobs: i32::try_from(cores / 2 + 2).unwrap_or(i32::MAX).clamp(3, 16),
             snapshot_file_bytes: snapshot::FILE_BYTES,
         }
     }
 
     /// Returns smaller limits for a mostly idle development server.
     pub fn small() -> Self {
-        Self { memtable_bytes: 16 << 20, cache_bytes: 16 << 20, open_files_max: 128, ..Self::server() }
+        Self {
+            memtable_bytes: 16 << 20,
+            cache_bytes: 16 << 20,
+            open_files_max: 128,
+            background_jobs: 2,
+            ..Self::server()
+        }
+    }
+
+    /// Returns how many compactions can run at once. RocksDB gives a quarter of the threads to flushes.
+    pub(super) fn compactions(&self) -> u64 {
+        let jobs = self.background_jobs.max(2).unsigned_abs();
+        (jobs - (jobs / 4).max(1)).into()
     }
 
     /// Returns the size at which a write buffer is drained. At the maximum, it holds about 1,000 short workflows.
@@ -52,15 +66,6 @@ const ZSTD_WINDOW_BITS: i32 = -14;
 /// Values of at least this length are stored in blob files, so that compactions do not rewrite them.
 const BLOB_BYTES_MIN: u64 = 4096;
 
-/// Fraction of the blob files, oldest first, whose live values are relocated during compaction.
-pub(super) const BLOB_GC_SHARE: f64 = 0.5;
-/// Garbage ratio at which those blob files are compacted even if nothing else is due. Without this, a store that
-/// receives only deletes would never free space.
-const BLOB_GARBAGE_MAX: f64 = 0.5;
-/// Fraction of tombstones at which a file is compacted immediately to free space. Short workflows leave many tombstones
-/// for tasks, deadlines and index entries of open runs. Under such a load, compaction used a fifth of the CPU time with
-/// this fraction set to 0.5, and a thirteenth with 0.8.
-const DELETES_MAX: f64 = 0.8;
 /// Maximum sizes of the base level and of one file. More memory does not produce larger level-0 files, because the
 /// store is also flushed whenever the log has grown by `flush_log_bytes` (set in `raft`).
 const LEVEL_BASE_BYTES_MAX: u64 = 256 << 20;
@@ -77,8 +82,8 @@ fn set_merges(options: &mut Options) {
     options.set_merge_operator_associative("bristlecone.add", add);
 }
 
-/// Creates a block cache with large shards. With RocksDB's default of 64 shards, a few multi-megabyte filters in the
-/// same small shard evict each other and are reread on every lookup.
+/// Creates a block cache with large shards. With RocksDB's default of 64 shards, a few large values in the same
+/// small shard evict each other.
 pub(super) fn cache(bytes: usize) -> Cache {
     const SHARD_BYTES_MIN: usize = 16 << 20;
     let mut options = LruCacheOptions::default();
@@ -141,10 +146,9 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Res
     tuned.set_enable_blob_files(true);
     tuned.set_min_blob_size(BLOB_BYTES_MIN);
     tuned.set_blob_compression_type(DBCompressionType::Lz4);
+    // Compactions copy no blobs until `reclaim.rs` has measured enough garbage.
     tuned.set_enable_blob_gc(true);
-    tuned.set_blob_gc_age_cutoff(BLOB_GC_SHARE);
-    tuned.set_blob_gc_force_threshold(BLOB_GARBAGE_MAX);
-    tuned.add_compact_on_deletion_collector_factory(0, 0, DELETES_MAX);
+    tuned.set_blob_gc_age_cutoff(0.0);
     tuned.set_blob_cache(cache);
     tuned.set_block_based_table_factory(&table(cache));
 
@@ -180,6 +184,10 @@ fn table(cache: &Cache) -> BlockBasedOptions {
     table.set_cache_index_and_filter_blocks(true);
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    // Those of a large store do not fit into the cache. In partitions, a miss reads 4 KiB instead of half a megabyte.
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    table.set_pin_top_level_index_and_filter(true);
     table
 }
 

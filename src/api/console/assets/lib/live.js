@@ -12,6 +12,7 @@ import { notice } from './widgets.js';
 // After a slow call, wait this many times its duration, so that an open tab cannot keep a node busy.
 const SLOW_CALL_FACTOR = 4;
 const PAUSE_MS_MAX = 30_000;
+const FAILURE_PAUSE_MS_MAX = 600_000;
 // Repeating these calls soon would not help, and every denial goes to the audit log.
 /** @type {(number|undefined)[]} */
 const LASTING_FAILURES = [Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT];
@@ -58,11 +59,12 @@ export function poll(fn, ms, signal) {
  * refresh fails transiently, the last data stays, under a warning.
  * @param {Element} target
  * @param {{load: () => Promise<*>, view: (data, refresh: () => void) => Child, signal: AbortSignal, ms?: number,
- *   paused?: () => boolean, failed?: (error, refresh: () => void) => Child}} options while `paused` returns true, data
- *   is refreshed only on request, or after a transient failure. `failed` may return a view to replace the error state
+ *   paused?: () => boolean, failed?: (error, refresh: () => void) => Child, isSearch?: boolean}} options while `paused`
+ *   returns true, data is refreshed only on request, or after a transient failure. `failed` may return a view to replace
+ *   the error state. A search that the server finds too expensive is repeated less and less often
  * @returns {() => void} a function that refreshes now
  */
-export function live(target, { load, view, signal, ms = 5000, paused, failed }) {
+export function live(target, { load, view, signal, ms = 5000, paused, failed, isSearch = false }) {
   /** @type {{data: unknown, time: number}|null} */
   let last = null;
   let delay = ms;
@@ -81,8 +83,11 @@ export function live(target, { load, view, signal, ms = 5000, paused, failed }) 
       last = { data: await load(), time: Date.now() };
       delay = Math.max(ms, Math.min((performance.now() - start) * SLOW_CALL_FACTOR, PAUSE_MS_MAX));
     } catch (error) {
-      delay = LASTING_FAILURES.includes(/** @type {Failure} */ (error).code) ? PAUSE_MS_MAX : ms;
-      mustRetry = /** @type {Failure} */ (error).transient;
+      const { code, transient } = /** @type {Failure} */ (error);
+      const backoff = Math.min(Math.max(2 * delay, PAUSE_MS_MAX), FAILURE_PAUSE_MS_MAX);
+      if (isSearch && code === Code.FAILED_PRECONDITION) delay = backoff;
+      else delay = LASTING_FAILURES.includes(code) ? PAUSE_MS_MAX : ms;
+      mustRetry = transient;
       if (!signal.aborted) showError(error);
       return;
     }

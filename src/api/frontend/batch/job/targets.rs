@@ -1,6 +1,7 @@
 //! Finds the executions that a job operates on, page by page.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::frontend::Call;
 use crate::frontend::batch::progress::{Cursor, Progress, Target};
@@ -16,9 +17,12 @@ use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation
 use bristlecone_query::{Attribute, Check, Filter, Order, Sort, Value};
 use bristlecone_storage::state::keys::{SLOTS, slot_of};
 use bytes::Bytes;
+use tokio::time::Instant;
 
 /// Executions requested per page. A page can have up to twice as many, and each heartbeat lists the pending ones.
 const PAGE_EXECUTIONS: u32 = 50;
+/// How long a job waits for searches that it can begin without.
+const QUICK_SEARCH_TIME: Duration = Duration::from_secs(2);
 
 /// The executions of one job.
 pub struct Targets<'a> {
@@ -30,7 +34,7 @@ pub struct Targets<'a> {
 }
 
 impl Targets<'_> {
-    /// Returns the initial progress of a job, with an estimate of its total.
+    /// Returns the initial progress of a job, with an estimate of its total if that is quick to get.
     ///
     /// # Errors
     /// Fails if a shard did not respond.
@@ -39,18 +43,27 @@ impl Targets<'_> {
             let total_estimate = i64::try_from(self.named().len()).unwrap_or(i64::MAX);
             return Ok(Progress { total_estimate, ..Progress::default() });
         };
-        let total_estimate =
-            self.visibility.count(self.namespace_id, filter, Call::internal().work_deadline()).await?.count;
-        // Take `started_until` from the newest match rather than a clock, so that clock skew cannot exclude a match.
+        let count = self.visibility.count(self.namespace_id, filter, Instant::now() + QUICK_SEARCH_TIME);
+        let newest = self.newest_start(filter, Instant::now() + QUICK_SEARCH_TIME);
+        let (count, newest) = tokio::join!(count, newest);
+        // Take `started_until` from a run rather than a clock, so that clock skew cannot exclude a match. The newest
+        // run of the namespace started no later than this job, and is always quick to find.
+        let started_until = match newest {
+            Ok(newest) => newest,
+            Err(_) => self.newest_start(&Filter::default(), Call::internal().work_deadline()).await?,
+        };
+        let (total_estimate, is_extrapolated) = count.map_or((0, true), |counted| (counted.count, false));
+        let cursor = Cursor { started_until: started_until.unwrap_or(0), ..Cursor::default() };
+        let (is_last, cursor) = (started_until.is_none(), Some(cursor));
+        Ok(Progress { total_estimate, is_extrapolated, is_last, cursor, ..Progress::default() })
+    }
+
+    /// Returns the latest start time of the matches of `filter`, in Unix nanoseconds.
+    async fn newest_start(&self, filter: &Filter, deadline: Instant) -> Result<Option<i64>, Rejection> {
         let attribute = Attribute { name: "StartTime".into(), kind: Kind::Datetime };
         let newest_first = Filter { order_by: vec![Sort { attribute, descending: true }], ..filter.clone() };
-        let page = self
-            .visibility
-            .list(self.namespace_id, &newest_first, 1, Bytes::new(), Call::internal().work_deadline())
-            .await?;
-        let started_until = runs(page).next().as_ref().map(start_time);
-        let cursor = Cursor { started_until: started_until.unwrap_or(0), ..Cursor::default() };
-        Ok(Progress { total_estimate, is_last: started_until.is_none(), cursor: Some(cursor), ..Progress::default() })
+        let page = self.visibility.list(self.namespace_id, &newest_first, 1, Bytes::new(), deadline).await?;
+        Ok(runs(page).next().as_ref().map(start_time))
     }
 
     /// Returns `progress` with the next page pending. An empty page is not necessarily the last.
@@ -77,6 +90,11 @@ impl Targets<'_> {
         *cursor = Cursor { slot, workflow_id, sort_key: sort_key.to_vec(), started_until: cursor.started_until };
         next.is_last = slot >= u32::from(SLOTS);
         next.pending = runs(page).map(target).collect();
+        if next.is_extrapolated {
+            // Runs are spread evenly over the slots. The slot of the cursor has been begun.
+            let found = next.success_count + next.error_count + i64::try_from(next.pending.len()).unwrap_or(0);
+            next.total_estimate = found * i64::from(SLOTS) / (i64::from(slot) + 1).min(SLOTS.into());
+        }
         Ok(next)
     }
 

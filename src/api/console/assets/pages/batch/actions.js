@@ -1,6 +1,6 @@
 // The dialogs that start a batch operation. Each shows how many executions it affects before it can be submitted.
 
-import { identity, requestIds, rpc } from '../../lib/api.js';
+import { Code, identity, requestIds, rpc } from '../../lib/api.js';
 import { h, replace } from '../../lib/dom.js';
 import { narrow, splitQuery } from '../../lib/filter.js';
 import { plural, quote, truncate } from '../../lib/format.js';
@@ -206,7 +206,7 @@ function counter(namespace, kind, { closedToo, danger }, { visibilityQuery: quer
   };
   const failed = (error) => {
     // A count of millions can time out, and must not make the action impossible.
-    obstacle = error.transient ? null : errorText(error);
+    obstacle = error.transient || error.code === Code.FAILED_PRECONDITION ? null : errorText(error);
     replace(element, notice('danger', `The ${many} could not be counted. ${errorText(error)}`));
   };
   if (executions) show(executions.length);

@@ -37,7 +37,7 @@ export function pagedTable({ label, columns, key, empty, load, failed, isCostly 
     return token ? emptyState('No more results') : empty();
   };
   const paused = () => isCostly || isRefreshPaused();
-  const refresh = live(body, { load: () => load(token), view, failed, paused, signal });
+  const refresh = live(body, { load: () => load(token), view, failed, paused, signal, isSearch: true });
   const toggle = (event) => {
     setPreference('autoRefresh', event.currentTarget.checked ? 'on' : 'off');
     refresh();

@@ -158,11 +158,14 @@ function statusCounts({ namespace, method, query, status, link, signal }) {
   ];
   const view = ({ count, groups = [] }) =>
     chips(formatCount(count), new Map(groups.map((group) => [payloadValue(group.groupValues?.[0]), group.count])));
-  const failed = (error) =>
-    [chips(null, new Map()), error.transient && h('span', { class: 'hint' }, 'Counts are not available.')];
+  const hint = (error) => {
+    if (error.code === Code.FAILED_PRECONDITION) return 'Too many to count. Add a time range to the filter.';
+    return error.transient && 'Counts are not available.';
+  };
+  const failed = (error) => [chips(null, new Map()), hint(error) && h('span', { class: 'hint' }, hint(error))];
   // Old counts next to a current list would mislead, so even a transient failure replaces them.
   const load = () => rpc(method, request, { signal })
     .then(view, (error) => (error.transient ? failed(error) : Promise.reject(error)));
-  live(target, { load, view: (content) => content, failed, paused: isRefreshPaused, signal });
+  live(target, { load, view: (content) => content, failed, paused: isRefreshPaused, signal, isSearch: true });
   return patch(target, chips(null, new Map()));
 }

@@ -1,0 +1,98 @@
+//! Calls and periodic jobs read no more from a large store than from a small one.
+//!
+//! Searches read something from every slot that has runs. Their tests, in the engine, use stores with few slots.
+
+use anyhow::{Context, ensure};
+use bristlecone_cluster_tests::api::{Api, NAMESPACE};
+use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
+use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_proto::grpc::OperatorServiceClient;
+use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
+use bristlecone_tier::tier;
+use futures::{StreamExt, stream};
+use tonic::Code;
+
+const RUNS: usize = 200;
+const CALLS: usize = 20;
+
+#[tier(ci, slow)]
+async fn reads_do_not_grow_with_the_store() {
+    let (small, large) = tokio::join!(measure(RUNS), measure(10 * RUNS));
+    println!("rows and bytes read: {small:?} from the small store, {large:?} from the large one");
+    for (what, small, large) in [("calls", small.calls, large.calls), ("deletion", small.deletion, large.deletion)] {
+        assert!(small.iter().all(|read| *read > 0.0), "{what}");
+        assert!(small.iter().zip(large).all(|(small, large)| large < 2.0 * small), "{what}: {small:?}, {large:?}");
+    }
+}
+
+/// Rows and bytes that a node has read.
+#[derive(Debug)]
+struct Reads {
+    /// For a fixed set of calls, and for the jobs that ran meanwhile.
+    calls: [f64; 2],
+    /// For each run of a deleted namespace.
+    deletion: [f64; 2],
+}
+
+async fn measure(runs: usize) -> Reads {
+    let (cluster, port) = Cluster::start_with_metrics(&format!("store-of-{runs}"), 1, 1).await;
+    let api = &Api::new(&cluster.addresses());
+    let start = |number: usize| async move {
+        api.start(&format!("w-{number}"), "W", "unpolled", &number, "once").await.expect("started")
+    };
+    stream::iter(0..runs).map(start).buffer_unordered(16).count().await;
+    let filled = read_so_far(&cluster, port).await;
+
+    for number in 0..CALLS {
+        let id = format!("w-{number}");
+        start(runs + number).await;
+        api.signal(&id, "go", &(), "signal").await.expect("signaled");
+        api.describe(&id).await.expect("described");
+        api.history(&id, "").await.expect("read");
+        cluster.status().await.expect("a status");
+    }
+    let called = read_so_far(&cluster, port).await;
+
+    delete_namespace(&cluster, api).await;
+    let deleted = read_so_far(&cluster, port).await;
+    Reads {
+        calls: [0, 1].map(|at| called[at] - filled[at]),
+        deletion: [0, 1].map(|at| (deleted[at] - called[at]) / (runs + CALLS) as f64),
+    }
+}
+
+/// Returns the rows and bytes from a sample that the node takes after this call.
+async fn read_so_far(cluster: &Cluster, port: u16) -> [f64; 2] {
+    let metric = async |name: &str| scrape::metric(port, name).await.with_context(|| format!("no {name}"));
+    let other = Api::new(&cluster.addresses()).in_namespace("temporal-system");
+    // The first sample that appears may have begun before this call.
+    for _ in 0..2 {
+        let before = metric("storage_read_rows").await.ok();
+        // This lookup makes the next sample differ.
+        let unknown = other.describe(&rand::random::<u64>().to_string()).await;
+        assert_eq!(unknown.expect_err("no such workflow").code(), Code::NotFound);
+        until("a sample", RECOVERY_TIMEOUT, || async {
+            ensure!(Some(metric("storage_read_rows").await?) != before, "there is none yet");
+            Ok(())
+        })
+        .await;
+    }
+    [metric("storage_read_rows").await.expect("sampled"), metric("storage_read_bytes").await.expect("sampled")]
+}
+
+async fn delete_namespace(cluster: &Cluster, api: &Api) {
+    let id = api.namespace_id().await.expect("described");
+    let mut operator = OperatorServiceClient::new(connect(&cluster.address(1)).await.expect("connected"));
+    let request = DeleteNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() };
+    operator.delete_namespace(request).await.expect("deleted");
+    until_costly("the end of the namespace's record", 2 * RECOVERY_TIMEOUT, || async {
+        let request = DescribeNamespaceRequest { id: id.clone(), ..Default::default() };
+        let described =
+            api.call(request, |mut client, request| async move { client.describe_namespace(request).await });
+        ensure!(described.await.is_err_and(|status| status.code() == Code::NotFound), "it still exists");
+        Ok(())
+    })
+    .await;
+}

@@ -1,0 +1,73 @@
+//! Checks that the store still has the objects that new restore points build on, without delaying those points.
+//!
+//! # Contract
+//! Continuous backup checks the objects that are new since the last check. `verify.rs` covers the older ones.
+//!
+//! A run reports success only if all of its objects are there. In continuous mode, this loop therefore checks all objects
+//! of the newest point first, while points go on. The run's own point then needs only the new ones checked.
+
+use std::time::Duration;
+
+use bristlecone_engine::metadata::backup::is_continuous;
+use bristlecone_proto::backup::{Point, State};
+use tokio::time::{Instant, sleep};
+
+use super::{Attempt, Session, Step};
+use crate::Error;
+
+/// How often continuous backup checks its new objects.
+const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// Objects that fail for this long, in a store that otherwise works, count as lost.
+const UNREADABLE_TIME_MAX: Duration = Duration::from_secs(60);
+
+impl Session<'_> {
+    pub(super) async fn check_chain(&self) {
+        let (mut due, mut unreadable_since) = (Instant::now() + CHECK_INTERVAL, None);
+        loop {
+            let state = self.state();
+            let is_for_run = self.read(|catalog| catalog.run_awaits_check(&state, self.now()));
+            let newest = self.read(|catalog| catalog.stored_point().filter(|_| is_continuous(&state)).cloned());
+            if newest.is_none() {
+                // An earlier failure concerned points that no new one builds on.
+                self.update_failures(Step::Check, Ok(()));
+            }
+            if let Some(point) = newest.filter(|_| is_for_run || Instant::now() >= due) {
+                // This needs every leader, which is a reason to keep it apart from the points.
+                drop(self.look_for_copy().await);
+                let earlier = self.read(|catalog| catalog.checked_point().cloned()).filter(|_| !is_for_run);
+                if self.note(Step::Check, self.check(&point, earlier.as_ref(), &mut unreadable_since).await) {
+                    self.update(|catalog| catalog.note_checked(point, is_for_run.then_some(state.requested_run)));
+                    due = Instant::now() + CHECK_INTERVAL;
+                }
+            }
+            tokio::select! {
+                biased;
+                () = self.until_state(|now: &State| now.requested_run != state.requested_run) => {}
+                () = sleep(self.agent.settings().point_interval()) => {}
+            }
+        }
+    }
+
+    /// Checks the objects of `point` that `earlier` does not need. A fault abandons the point's base. Any other error is
+    /// worth a retry. `unreadable_since` tracks since when the checks have failed although the store works.
+    pub(super) async fn check(
+        &self,
+        point: &Point,
+        earlier: Option<&Point>,
+        unreadable_since: &mut Option<Instant>,
+    ) -> Attempt {
+        let since = unreadable_since.take().unwrap_or_else(Instant::now);
+        let Err(error) = self.repository()?.check_point_since(point, earlier).await else { return Ok(()) };
+        self.check_own_access().await?;
+        let is_replaced = self.read(|catalog| catalog.newest_base().is_some_and(|base| base.id != point.base_id));
+        if matches!(error, Error::Store(_)) && !is_replaced && since.elapsed() < UNREADABLE_TIME_MAX {
+            *unreadable_since = Some(since);
+            return Err(error.to_string());
+        }
+        // The store may have recovered just before the check of the access.
+        let Err(error) = self.repository()?.check_point_since(point, earlier).await else { return Ok(()) };
+        let fault = error.to_string();
+        self.update(|catalog| catalog.note_fault(&point.base_id, &fault, &self.state(), self.now()));
+        Err(fault)
+    }
+}

@@ -1,0 +1,24 @@
+//! Records how far the visibility indexes have been built.
+
+use bristlecone_machine::time::timestamp;
+use bristlecone_proto::node::IndexProgress;
+use bristlecone_proto::record::Cluster;
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::BatchBuilder;
+use bristlecone_storage::state::keys::{Key, META_SLOT, SLOTS};
+
+use super::MetaView;
+use crate::put_row::PutRow;
+
+/// Saves the position of the build, and lets searches use the indexes once all slots have them. It never goes back.
+pub(super) fn record_progress(view: &MetaView, rows: &mut BatchBuilder, progress: IndexProgress, now: UnixNanos) {
+    let (cluster, IndexProgress { version, next_slot }) = (&view.cluster, progress);
+    if version <= cluster.index_version || next_slot <= cluster.index_built_slots {
+        return;
+    }
+    let mut cluster = Cluster { index_built_slots: next_slot, ..cluster.clone() };
+    if next_slot >= u32::from(SLOTS) {
+        (cluster.index_version, cluster.index_built_slots, cluster.index_built) = (version, 0, Some(timestamp(now)));
+    }
+    rows.put_row(META_SLOT, &Key::Cluster, &cluster);
+}

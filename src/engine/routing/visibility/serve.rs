@@ -1,0 +1,269 @@
+//! Searches a shard that this node leads, without letting expensive searches delay cheap ones.
+//!
+//! # Contract
+//! A search begins with one slice, which suffices for any that an index serves. If it needs more, it is *slow*, and
+//! continues in slices of about 50 ms on at most half of the cores. Both kinds have their own queue, in which namespaces
+//! take turns. A search ends with its caller.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bristlecone_base::memory::{Priority, Tenant};
+use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::node::{ListPage, VisibilityQuery, response};
+use bristlecone_query::Filter;
+use bristlecone_storage::state::Read;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use super::{VisibilityClient, shard_span};
+use crate::metadata::slots;
+use crate::routing::Result;
+use crate::routing::errors::unavailable;
+use crate::routing::fan_out::owned_slots;
+use crate::visibility::{Limit, SearchError, ShardSearch, Slice};
+
+/// The cost and time of a search's first slice. The cost is about 200 ms of CPU time, and the time allows for a cold
+/// disk. A slot that takes the slice to twice as much is abandoned, and the search starts over as a slow one.
+const FIRST_SLICE: (u64, Duration) = (600_000, Duration::from_secs(1));
+const SLOW_SLICE: (u64, Duration) = (150_000, Duration::from_millis(50));
+/// The memory of a waiting search besides its page and its filter.
+const WAITING_BYTES: usize = 32 << 10;
+/// After this many slow slices, a count is ended if it cannot finish in time.
+const SLICES_BEFORE_FORECAST: u32 = 4;
+/// The longest time before the caller's deadline at which a search gives up, so that its error still arrives.
+const MARGIN_MAX: Duration = Duration::from_millis(500);
+
+/// The threads that may search at the same time.
+#[derive(Debug)]
+pub(super) struct Pools {
+    first: Pool,
+    slow: Pool,
+}
+
+#[derive(Debug)]
+struct Pool {
+    permits: Arc<Semaphore>,
+    /// A search waits for a permit only while it holds the lock of its namespace.
+    namespaces: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+/// Cancels the running slice when the search is dropped.
+#[derive(Default)]
+struct CancelOnDrop(Arc<AtomicBool>);
+
+/// Estimates how long the rest of a count takes at least.
+#[derive(Default)]
+struct Forecast {
+    slices: u32,
+    fastest_slot: Option<Duration>,
+}
+
+enum Outcome {
+    Searched(Box<ShardSearch>),
+    NotOwner,
+    InvalidQuery,
+}
+
+impl VisibilityClient {
+    /// Searches a shard that this node leads.
+    pub async fn serve_list(&self, list: VisibilityQuery, deadline: Instant) -> response::Kind {
+        let barrier = shard_span("raft read barrier", list.group_id);
+        let first = list.slots.map(|asked| slots::of_message(asked).start);
+        let group_id = match self.router.confirm_leader(list.group_id, first).await {
+            Ok(shard) => shard.group.id(),
+            Err(redirect) => return redirect,
+        };
+        drop(barrier);
+        let _search = shard_span("visibility search", group_id);
+        let deadline = deadline - (deadline.saturating_duration_since(Instant::now()) / 10).min(MARGIN_MAX);
+        let (mut cost, is_count) = (0, list.count_only);
+        match timeout_at(deadline, self.search(group_id, Arc::new(list), &mut cost, deadline)).await {
+            Ok(Ok(Some(page))) => response::Kind::List(page),
+            Ok(Ok(None)) => self.router.not_leader(group_id),
+            Ok(Err(rejection)) => response::Kind::Failed(rejection),
+            // A search that was only slowed by others, or by the disk, may succeed later.
+            Err(_) if cost >= FIRST_SLICE.0 => response::Kind::Failed(too_expensive(is_count)),
+            Err(_) => response::Kind::Failed(unavailable(&format!("shard {group_id} is busy with searches; retry"))),
+        }
+    }
+
+    /// Returns `None` if the group does not own the first requested slot. Keeps `cost` up to date.
+    async fn search(
+        &self,
+        group_id: u64,
+        list: Arc<VisibilityQuery>,
+        cost: &mut u64,
+        deadline: Instant,
+    ) -> Result<Option<ListPage>> {
+        let search_bytes = usize::try_from(list.search_bytes).unwrap_or(usize::MAX);
+        let reservation = Arc::new(self.memory.search(search_bytes).await);
+        let (cancel, mut forecast) = (CancelOnDrop::default(), Forecast::default());
+        let mut is_slow = list.is_continued;
+        let mut permit = self.pools.of(is_slow).acquire(&list.namespace_id).await;
+        let mut state: Option<Box<ShardSearch>> = None;
+        loop {
+            let (began, slots_before) = (Instant::now(), state.as_ref().map(|search| search.rest().len()));
+            let (slice, query, reserved) = (slice(is_slow, &cancel), Arc::clone(&list), Arc::clone(&reservation));
+            // A slice may outlive its caller for a moment, so it holds the permit and the memory itself.
+            let work = self.store.read(move |store| {
+                let outcome = run_slice(&*store.view(), group_id, &query, state, &slice);
+                (outcome, permit, reserved)
+            });
+            let outcome;
+            (outcome, permit, _) = work.await;
+            state = match outcome {
+                Ok(Outcome::Searched(search)) if search.rest().is_empty() => return Ok(Some(search.into_page())),
+                Ok(Outcome::Searched(search)) => Some(search),
+                Ok(Outcome::NotOwner) => return Ok(None),
+                Ok(Outcome::InvalidQuery) => return Err(reply::invalid_argument("invalid query")),
+                Err(SearchError::Store(error)) => return Err(self.store.read_failed(&error)),
+                Err(SearchError::TooLong | SearchError::Canceled | SearchError::OverBudget) => None,
+            };
+            *cost = state.as_ref().map_or(*cost, |search| search.cost());
+            let was_slow = std::mem::replace(&mut is_slow, true);
+            metrics::counter!("visibility_slow_searches").increment(u64::from(!was_slow));
+            if let Some((before, left)) = slots_before.zip(state.as_ref().map(|search| search.rest().len()))
+                && list.count_only
+                && forecast.after_slice(began.elapsed(), before - left, left) > 2 * (deadline - Instant::now())
+            {
+                return Err(too_expensive(true));
+            }
+            let waiting_bytes = state.as_ref().map_or(0, |search| WAITING_BYTES + search_bytes + search.memory_bytes());
+            let waiting =
+                self.memory.responses.try_charge(Tenant::of(&list.namespace_id), waiting_bytes, Priority::Waiter);
+            match waiting {
+                // Without the memory to wait in, a slow search keeps its turn, and another one starts over.
+                Err(_) if was_slow => continue,
+                Err(_) => state = None,
+                Ok(_) => {}
+            }
+            drop(permit);
+            permit = self.pools.slow.acquire(&list.namespace_id).await;
+        }
+    }
+}
+
+impl Pools {
+    pub fn new() -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        Self { first: Pool::new(cores), slow: Pool::new(cores.div_ceil(2)) }
+    }
+
+    fn of(&self, is_slow: bool) -> &Pool {
+        if is_slow { &self.slow } else { &self.first }
+    }
+}
+
+impl Pool {
+    fn new(threads: usize) -> Self {
+        Self { permits: Arc::new(Semaphore::new(threads)), namespaces: Mutex::default() }
+    }
+
+    /// Waits for a permit. The result is always `Some`, because the semaphore is never closed.
+    async fn acquire(&self, namespace_id: &str) -> Option<OwnedSemaphorePermit> {
+        let queue = {
+            let mut namespaces = self.namespaces.lock();
+            namespaces.get(namespace_id).and_then(Weak::upgrade).unwrap_or_else(|| {
+                let queue = Arc::default();
+                namespaces.retain(|_, queue| queue.strong_count() > 0);
+                namespaces.insert(namespace_id.to_owned(), Arc::downgrade(&queue));
+                queue
+            })
+        };
+        let _first_of_namespace = queue.lock().await;
+        Arc::clone(&self.permits).acquire_owned().await.ok()
+    }
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Forecast {
+    /// Takes note of a slice that searched `slots` in `time`, and returns the time for the `left` ones.
+    fn after_slice(&mut self, time: Duration, slots: usize, left: usize) -> Duration {
+        let number = |slots: usize| u32::try_from(slots).unwrap_or(u32::MAX);
+        self.slices += 1;
+        // The fastest counts, because one workflow id can put most of the runs into a single slot.
+        self.fastest_slot = self.fastest_slot.into_iter().chain(time.checked_div(number(slots))).min();
+        self.fastest_slot.filter(|_| self.slices >= SLICES_BEFORE_FORECAST).unwrap_or_default() * number(left)
+    }
+}
+
+fn slice(is_slow: bool, cancel: &CancelOnDrop) -> Slice {
+    let (now, (cost, time)) = (Instant::now(), if is_slow { SLOW_SLICE } else { FIRST_SLICE });
+    let hard = (!is_slow).then(|| Limit { cost: 2 * cost, until: now + 2 * time });
+    Slice { soft: Limit { cost, until: now + time }, hard, is_canceled: Arc::clone(&cancel.0) }
+}
+
+/// Begins or continues a search, on those of its slots that the group owns in `view`.
+fn run_slice(
+    view: &dyn Read,
+    group_id: u64,
+    list: &VisibilityQuery,
+    state: Option<Box<ShardSearch>>,
+    slice: &Slice,
+) -> std::result::Result<Outcome, SearchError> {
+    let asked = state.as_ref().map(|search| search.rest()).or(list.slots.map(slots::of_message));
+    let mut search = match (state, owned_slots(view, group_id, asked)?) {
+        (None, None) => return Ok(Outcome::NotOwner),
+        (None, Some(owned)) => {
+            // Thousands of searches may be queued, and a parsed filter takes many times more memory than its text.
+            let Ok(filter) = Filter::from_text(&list.query) else { return Ok(Outcome::InvalidQuery) };
+            Box::new(ShardSearch::new(filter, VisibilityQuery { query: String::new(), ..list.clone() }, owned))
+        }
+        // The shard has split meanwhile. The caller asks the new owner for the rest.
+        (Some(mut search), owned) => {
+            search.end_at(owned.map_or(0, |owned| owned.end));
+            search
+        }
+    };
+    if !search.rest().is_empty() {
+        metrics::counter!("visibility_search_cost").increment(search.run(view, slice)?);
+    }
+    Ok(Outcome::Searched(search))
+}
+
+/// The error is final, because an SDK would otherwise repeat the search until its own deadline hides the advice.
+fn too_expensive(is_count: bool) -> Rejection {
+    let advice = "narrow it with a range of StartTime or CloseTime, or with `=` on a selective attribute, or allow the \
+                  call more time";
+    let message = match is_count {
+        true => format!("the count would have to read too many runs; {advice}"),
+        false => format!("the list would have to sort too many runs; {advice}"),
+    };
+    reply::plain(code::FAILED_PRECONDITION, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn namespaces_take_turns() {
+        let (pool, served) = (Pool::new(1), Mutex::new(String::new()));
+        let search = async |namespace_id: &str| {
+            let _permit = pool.acquire(namespace_id).await;
+            served.lock().push_str(namespace_id);
+            tokio::task::yield_now().await;
+        };
+        join_all(["a", "a", "a", "a", "a", "b", "b"].map(search)).await;
+        assert_eq!(*served.lock(), "aababaa");
+    }
+
+    #[test]
+    fn one_large_slot_does_not_end_a_count() {
+        let mut forecast = Forecast::default();
+        let mut after = |millis, slots| forecast.after_slice(Duration::from_millis(millis), slots, 100).as_millis();
+        assert_eq!([after(5_000, 1), after(60, 2), after(50, 5), after(900, 1)], [0, 0, 0, 1_000]);
+    }
+}

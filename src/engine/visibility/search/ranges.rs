@@ -1,0 +1,409 @@
+//! Turns a plan into key ranges, and tells from an index row where its run sorts.
+//!
+//! # Contract
+//! A sort key consists of the values of the `ORDER BY` attributes, followed by the close time, start time and run id in
+//! the encoding of index keys. Its first value is the *lead*, which is empty in the default order.
+//!
+//! A range is trimmed to the query's [`Bounds`] and to what earlier pages have not returned. Where possible, it is
+//! scanned in the requested order, so that the scan can stop at the end of the page.
+
+use std::cmp::Reverse;
+
+use bristlecone_proto::node::VisibilityQuery;
+use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
+use bristlecone_query::{
+    ALL_TIMES, Access, Bounds, CLOSED_STATUSES, Filter, OPEN_STATUSES, Probe, Sort, Times, Value, WAITING_FOR,
+    index_value, overlap,
+};
+use bristlecone_storage::state::keys::{self, Attribute, Double, Id, IndexValue, Key, OPEN, Part, Slot, Text};
+use bristlecone_storage::state::{Direction, KeyRange};
+use bytes::Bytes;
+
+use super::waiting;
+use crate::visibility::index;
+
+/// The close times of closed runs.
+const CLOSED: Times = (i64::MIN, OPEN.0 - 1);
+
+/// The ranges of one query.
+pub(super) struct Ranges<'a> {
+    namespace_id: &'a str,
+    /// The first `ORDER BY` key. A count has none.
+    first: Option<&'a Sort>,
+    has_further_keys: bool,
+    after: &'a [u8],
+    bounds: Bounds,
+    /// Whether the plan is from [`Filter::plan_in_order`].
+    pub is_in_order: bool,
+}
+
+/// One range to scan.
+pub(super) struct Rows {
+    pub range: KeyRange,
+    pub walk: Walk,
+    pub lead: Lead,
+}
+
+/// How the rows of a range are sorted, which determines when a scan can stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Walk {
+    Unsorted,
+    /// Forward, by sort key.
+    InOrder,
+    /// By lead, with ties in any order.
+    ByLead(Direction),
+    /// Forward by close time, in the order of descending start times. A run started before it closed.
+    ByLatestStart,
+    /// From the last value to the first, and forward within each; see [`Ranges::of_last_value`].
+    ValuesDescending,
+}
+
+/// Where a row's lead comes from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Lead {
+    /// Only the record has it.
+    Unknown,
+    Fixed(Vec<u8>),
+    Start,
+    Close,
+    Value,
+    RunId,
+}
+
+/// What a row tells about the position of its run.
+pub(super) struct Place {
+    /// The sort key, or a start of it that may be empty.
+    pub key: Vec<u8>,
+    pub is_on_earlier_page: bool,
+    /// No later row of the range has a sort key below this. `None` if the range is unsorted.
+    pub floor: Option<Vec<u8>>,
+}
+
+/// The rows of one value in an index.
+#[derive(Clone, Copy)]
+struct Indexed<'k> {
+    slot: Slot,
+    attribute: &'k Attribute<'k>,
+    value: &'k IndexValue<'k>,
+}
+
+impl Walk {
+    pub fn direction(self) -> Direction {
+        match self {
+            Self::Unsorted | Self::InOrder | Self::ByLatestStart => Direction::Forward,
+            Self::ByLead(direction) => direction,
+            Self::ValuesDescending => Direction::Reverse,
+        }
+    }
+}
+
+impl Rows {
+    fn unsorted(range: KeyRange) -> Self {
+        Self { range, walk: Walk::Unsorted, lead: Lead::Unknown }
+    }
+}
+
+impl<'a> Ranges<'a> {
+    pub fn new(filter: &'a Filter, list: &'a VisibilityQuery) -> Self {
+        Self {
+            namespace_id: &list.namespace_id,
+            first: filter.order_by.first().filter(|_| !list.count_only),
+            has_further_keys: filter.order_by.len() > 1,
+            after: &list.after,
+            bounds: Bounds::of(filter.condition.as_ref()),
+            is_in_order: false,
+        }
+    }
+
+    /// Returns the ranges that `access` must scan in a slot for the current page. None is empty.
+    pub fn of(&self, slot: Slot, access: &Access) -> Vec<Rows> {
+        let all = Indexed { slot, attribute: &Attribute::All, value: &IndexValue::Absent };
+        let mut ranges = match access {
+            Access::Run(run_id) => {
+                let key = Key::Visibility { namespace: Id::new(self.namespace_id), run: Id::new(run_id) };
+                vec![Rows::unsorted(KeyRange::one(key.encode(slot)))]
+            }
+            Access::Runs => self.of_records(slot),
+            Access::Started(None, started) => {
+                let running = index_value(Value::Status(Status::Running));
+                let value = self.is_sorted_by("ExecutionStatus").then_some(&running);
+                self.of_value(&all, self.lead_of_value(value), Some(*started), None)
+            }
+            Access::Closed(closed) => self.of_value(&all, self.lead_of_value(None), None, Some(*closed)),
+            Access::Started(Some(status), started) => self.of_status_by_start(slot, *status, *started),
+            Access::Index { name, probe } if name == WAITING_FOR => {
+                waiting::task_rows(slot, self.namespace_id, probe).map(Rows::unsorted).into_iter().collect()
+            }
+            Access::Index { name, probe } => self.of_probe(slot, &index::attribute(name), probe),
+        };
+        ranges.retain(|rows| !rows.range.is_empty());
+        ranges
+    }
+
+    /// Returns the first key of the value that the index row `last` has, that value's lead, and those of its rows that
+    /// earlier pages have not returned.
+    pub fn of_last_value(&self, last: &[u8]) -> Option<(Bytes, Vec<u8>, Rows)> {
+        let Ok((slot, Key::Index { attribute, value, .. })) = Key::parse(last) else { return None };
+        let (all, lead) = (keys::index_of(slot, self.namespace_id, &attribute, &value), self.key_of(Some(&value)));
+        let first = all.start.clone();
+        let range = if is_exact(&value) { self.rest(&first, &lead, all) } else { all };
+        Some((first, lead, Rows { range, walk: Walk::InOrder, lead: Lead::Value }))
+    }
+
+    /// Returns what a row of `rows` tells about the position of its run.
+    pub fn place(&self, rows: &Rows, row: &Key<'_>) -> Place {
+        let time = |value| self.key_of(Some(&IndexValue::Datetime { value }));
+        let (mut key, is_whole_lead) = match (&rows.lead, row) {
+            (Lead::Fixed(lead), _) => (lead.clone(), true),
+            (Lead::Start, Key::Index { start, .. }) => (time(start.0), true),
+            (Lead::Close, Key::Index { close: OPEN, .. }) => (self.key_of(None), true),
+            (Lead::Close, Key::Index { close, .. }) => (time(close.0), true),
+            (Lead::Value, Key::Index { value, .. }) => (self.key_of(Some(value)), is_exact(value)),
+            (Lead::RunId, Key::Visibility { run, .. }) => {
+                (self.key_of(Some(&IndexValue::Keyword { value: run.to_string().into() })), true)
+            }
+            _ => (Vec::new(), false),
+        };
+        let (lead_len, mut is_whole) = (key.len(), false);
+        if let Key::Index { attribute, close, start, run, .. } = row
+            && is_whole_lead
+            && !self.has_further_keys
+            && *attribute != Attribute::StatusByStart
+        {
+            append_default_key(*close, *start, run, &mut key);
+            is_whole = true;
+        }
+        let floor = match (rows.walk, row) {
+            (Walk::InOrder, _) => Some(key.clone()),
+            (Walk::ByLead(_), _) => key.get(..lead_len).map(<[u8]>::to_vec),
+            (Walk::ByLatestStart, Key::Index { close, .. }) => Some(time(close.0)),
+            (Walk::Unsorted | Walk::ByLatestStart | Walk::ValuesDescending, _) => None,
+        };
+        let is_on_earlier_page = key.as_slice() <= self.after && (is_whole || !self.after.starts_with(&key));
+        Place { key, is_on_earlier_page, floor }
+    }
+
+    fn is_sorted_by(&self, name: &str) -> bool {
+        self.first.is_some_and(|sort| sort.attribute.name == name)
+    }
+
+    fn is_descending(&self) -> bool {
+        self.first.is_some_and(|sort| sort.descending)
+    }
+
+    fn key_of(&self, value: Option<&IndexValue<'_>>) -> Vec<u8> {
+        self.first.map(|sort| sort.key_of(value)).unwrap_or_default()
+    }
+
+    /// Returns the lead of rows that stand for `value` in a plan in order.
+    fn lead_of_value(&self, value: Option<&IndexValue<'_>>) -> Lead {
+        match self.first.map(|sort| sort.attribute.name.as_str()) {
+            None => Lead::Fixed(Vec::new()),
+            Some("StartTime") => Lead::Start,
+            Some("CloseTime") => Lead::Close,
+            Some("ExecutionTime") if self.is_in_order && value.is_none() => Lead::Start,
+            Some(_) if self.is_in_order && value.is_none_or(is_exact) => Lead::Fixed(self.key_of(value)),
+            Some(_) => Lead::Unknown,
+        }
+    }
+
+    /// Returns the ranges of one value, for the open runs that started and the closed runs that closed at these times.
+    fn of_value(&self, of: &Indexed<'_>, lead: Lead, open: Option<Times>, closed: Option<Times>) -> Vec<Rows> {
+        let (Indexed { slot, attribute, value }, namespace_id) = (*of, self.namespace_id);
+        let open = open.filter(|_| self.bounds.allows(&OPEN_STATUSES)).map(|times| overlap(times, self.bounds.start));
+        let closed = closed.filter(|_| self.bounds.allows(&CLOSED_STATUSES));
+        let closed = closed.map(|times| overlap(overlap(times, self.bounds.close), CLOSED));
+        let started = |(from, to)| keys::index_started(slot, namespace_id, attribute, value, from, to);
+        let ended = |(from, to)| keys::index_closed(slot, namespace_id, attribute, value, from, to);
+        let with_lead = |lead: &Lead, range: KeyRange| match lead {
+            Lead::Fixed(fixed) => {
+                let range = self.rest(&keys::index_of(slot, namespace_id, attribute, value).start, fixed, range);
+                Rows { range, walk: Walk::InOrder, lead: lead.clone() }
+            }
+            _ => Rows { range, walk: Walk::Unsorted, lead: lead.clone() },
+        };
+        let walk = if self.is_descending() { Walk::InOrder } else { Walk::ByLead(Direction::Reverse) };
+        let by_time = |range| Rows { range, walk, lead: lead.clone() };
+        let parts = match (&lead, open, closed) {
+            (Lead::Start, ..) => {
+                let walk = if self.is_descending() { Walk::ByLatestStart } else { Walk::Unsorted };
+                let closed = closed.map(|times| Rows { range: ended(times), walk, lead: Lead::Start });
+                [open.map(|times| by_time(started(self.times_left(times)))), closed]
+            }
+            (Lead::Close, ..) => {
+                let open = open.map(|times| with_lead(&Lead::Fixed(self.key_of(None)), started(times)));
+                [closed.map(|times| by_time(ended(self.times_left(times)))), open]
+            }
+            // One seek serves both parts, because nothing lies between them.
+            (_, Some(open), Some(closed)) if open.0 == i64::MIN && closed.1 == CLOSED.1 && closed.0 <= closed.1 => {
+                [Some(with_lead(&lead, KeyRange::new(started(open).start, ended(closed).end))), None]
+            }
+            _ => [open.map(started), closed.map(ended)].map(|range| Some(with_lead(&lead, range?))),
+        };
+        parts.into_iter().flatten().collect()
+    }
+
+    fn of_status_by_start(&self, slot: Slot, status: Status, started: Times) -> Vec<Rows> {
+        if !self.bounds.allows(&[status]) {
+            return Vec::new();
+        }
+        let (value, started) = (index_value(Value::Status(status)), overlap(started, self.bounds.start));
+        let range =
+            |(from, to)| keys::index_started(slot, self.namespace_id, &Attribute::StatusByStart, &value, from, to);
+        if self.lead_of_value(None) != Lead::Start {
+            return vec![Rows::unsorted(range(started))];
+        }
+        let walk = Walk::ByLead(if self.is_descending() { Direction::Forward } else { Direction::Reverse });
+        vec![Rows { range: range(self.times_left(started)), walk, lead: Lead::Start }]
+    }
+
+    fn of_probe(&self, slot: Slot, attribute: &Attribute<'_>, probe: &Probe) -> Vec<Rows> {
+        let namespace_id = self.namespace_id;
+        let of = |value: &IndexValue<'_>| keys::index_of(slot, namespace_id, attribute, value);
+        let one = |value: &IndexValue<'_>, lead| {
+            self.of_value(&Indexed { slot, attribute, value }, lead, Some(ALL_TIMES), Some(ALL_TIMES))
+        };
+        let range = match probe {
+            Probe::Is(value) => {
+                let value = index_value(value.clone());
+                return one(&value, self.lead_of_value(Some(&value)));
+            }
+            Probe::Word(word) => return one(&IndexValue::Word { value: Text::from(word) }, self.lead_of_value(None)),
+            Probe::Several => return one(&IndexValue::Absent, Lead::Unknown),
+            Probe::Words { first, last } => {
+                let word = |value: &str| of(&IndexValue::Word { value: Text::from(value) });
+                KeyRange::new(word(first).start, word(&format!("{last}{}", char::MAX)).end)
+            }
+            Probe::StartsWith(start) => keys::index_starting(slot, namespace_id, attribute, start),
+            Probe::Present => keys::index(slot, namespace_id, attribute),
+            Probe::Between(kind, from, to) => {
+                let all = all_of_kind(slot, namespace_id, attribute, *kind);
+                let start = from.clone().map_or(all.start, |from| of(&index_value(from)).start);
+                let end = to.clone().map_or(all.end, |to| of(&index_value(to)).end);
+                KeyRange::new(start.clone(), end.max(start))
+            }
+        };
+        match self.lead_of_value(None) {
+            _ if self.is_in_order => self.by_value(range, of).into_iter().collect(),
+            // The row's position is known, but says nothing about the next row.
+            lead @ (Lead::Fixed(_) | Lead::Start | Lead::Close) => vec![Rows { range, walk: Walk::Unsorted, lead }],
+            _ => vec![Rows::unsorted(range)],
+        }
+    }
+
+    /// Scans a range of values in the requested order. `of` returns the rows of a value.
+    fn by_value(&self, range: KeyRange, of: impl Fn(&IndexValue<'_>) -> KeyRange) -> Option<Rows> {
+        let walk = if self.is_descending() { Walk::ValuesDescending } else { Walk::InOrder };
+        if self.after.is_empty() {
+            return Some(Rows { range, walk, lead: Lead::Value });
+        }
+        // Runs without a value come last.
+        let shown = self.first?.value_in(self.after)?;
+        let all = of(&shown);
+        let rest = match &shown {
+            _ if self.is_descending() => KeyRange::new(range.start.clone(), all.end.max(range.start.clone())),
+            IndexValue::Double { value: Double(0.0) } => from(of(&IndexValue::Double { value: Double(-0.0) }), &range),
+            value if is_exact(value) => from(self.rest(&all.start, &self.key_of(Some(value)), all.clone()), &range),
+            _ => from(all, &range),
+        };
+        Some(Rows { range: range.within(&rest), walk, lead: Lead::Value })
+    }
+
+    fn of_records(&self, slot: Slot) -> Vec<Rows> {
+        let all = keys::visibility(slot, self.namespace_id);
+        if !self.is_in_order {
+            return vec![Rows::unsorted(all)];
+        }
+        let key = |run| Key::Visibility { namespace: Id::new(self.namespace_id), run }.encode(slot);
+        let other = Bytes::from(key(Id::Other("".into())));
+        let mut uuids = KeyRange::new(all.start, other.clone());
+        if let Some(IndexValue::Keyword { value }) = self.first.and_then(|sort| sort.value_in(self.after))
+            && let shown @ Id::Uuid(_) = Id::new(&value)
+        {
+            let shown = KeyRange::one(key(shown.into_owned()));
+            if self.is_descending() { uuids.end = shown.end } else { uuids.start = shown.start }
+        }
+        let walk = Walk::ByLead(if self.is_descending() { Direction::Reverse } else { Direction::Forward });
+        [uuids, KeyRange::new(other, all.end)].map(|range| Rows { range, walk, lead: Lead::RunId }).into()
+    }
+
+    /// Trims rows that share `lead` to those that earlier pages have not returned. Their keys continue after `prefix`
+    /// as their sort keys do after the lead.
+    fn rest(&self, prefix: &[u8], lead: &[u8], range: KeyRange) -> KeyRange {
+        let start = match self.after.strip_prefix(lead) {
+            Some(position) if !self.has_further_keys => Bytes::from([prefix, position].concat()),
+            None if lead < self.after => range.end.clone(),
+            Some(_) | None => return range,
+        };
+        KeyRange::new(start.clamp(range.start, range.end.clone()), range.end)
+    }
+
+    /// Trims times, which are the lead, to those that earlier pages have not passed.
+    fn times_left(&self, times: Times) -> Times {
+        match self.first.and_then(|sort| sort.value_in(self.after)) {
+            Some(IndexValue::Datetime { value }) if self.is_descending() => overlap(times, (i64::MIN, value)),
+            Some(IndexValue::Datetime { value }) => overlap(times, (value, i64::MAX)),
+            None if !self.after.is_empty() => (0, -1),
+            Some(_) | None => times,
+        }
+    }
+}
+
+/// Appends the sort key of the default order: open runs first, then by latest close time, then latest start time.
+pub(super) fn append_default_key(close: Reverse<i64>, start: Reverse<i64>, run: &Id<'_>, key: &mut Vec<u8>) {
+    close.write(key);
+    start.write(key);
+    run.write(key);
+}
+
+/// Returns whether a run can be in more than one row of a plan.
+pub(super) fn may_repeat(plan: &[Access]) -> bool {
+    let bits = |statuses: &[Status]| statuses.iter().fold(0_u16, |bits, status| bits | 1 << *status as u16);
+    let mut scanned = 0;
+    plan.iter().any(|access| {
+        let statuses = match access {
+            Access::Started(None, _) => bits(&OPEN_STATUSES),
+            Access::Closed(_) => bits(&CLOSED_STATUSES),
+            Access::Started(Some(status), _) | Access::Index { probe: Probe::Is(Value::Status(status)), .. } => {
+                bits(&[*status])
+            }
+            Access::Index { name, probe } if name == WAITING_FOR || is_range_of_list(name, probe) => return true,
+            Access::Run(_) | Access::Runs | Access::Index { .. } => u16::MAX,
+        };
+        let before = scanned;
+        scanned |= statuses;
+        before & statuses != 0
+    })
+}
+
+/// Returns whether `probe` spans values of an attribute that can have several.
+fn is_range_of_list(name: &str, probe: &Probe) -> bool {
+    matches!(index::attribute(name), Attribute::Named { .. }) && !matches!(probe, Probe::Is(_) | Probe::Word(_))
+}
+
+/// Returns whether the rows of `value` are in the order of their sort keys. Those of -0.0 are apart from those of 0.0,
+/// and times outside the index's range are clamped.
+fn is_exact(value: &IndexValue<'_>) -> bool {
+    match value {
+        IndexValue::Double { value } => *value != Double(-0.0),
+        IndexValue::Datetime { value } => !matches!(*value, i64::MIN | i64::MAX),
+        _ => true,
+    }
+}
+
+/// Returns the keys from the start of `first` to the end of `range`.
+fn from(first: KeyRange, range: &KeyRange) -> KeyRange {
+    KeyRange::new(first.start.min(range.end.clone()), range.end.clone())
+}
+
+fn all_of_kind(slot: Slot, namespace_id: &str, attribute: &Attribute<'_>, kind: Kind) -> KeyRange {
+    let (first, last) = match kind {
+        Kind::Int => (IndexValue::Int { value: i64::MIN }, IndexValue::Int { value: i64::MAX }),
+        Kind::Datetime => (IndexValue::Datetime { value: i64::MIN }, IndexValue::Datetime { value: i64::MAX }),
+        Kind::Double => (index_value(Value::Double(f64::NEG_INFINITY)), index_value(Value::Double(f64::INFINITY))),
+        Kind::Bool => (IndexValue::Bool { value: false }, IndexValue::Bool { value: true }),
+        Kind::Keyword | Kind::KeywordList => return keys::index_starting(slot, namespace_id, attribute, ""),
+        Kind::Text | Kind::Unspecified => return keys::index(slot, namespace_id, attribute),
+    };
+    keys::index_between(slot, namespace_id, attribute, &first, &last)
+}

@@ -1,0 +1,122 @@
+//! Decides when rewriting files frees enough space to be worth it.
+//!
+//! # Contract
+//! The bytes that are rewritten are proportional to the garbage, and no compaction copies more as the store grows.
+//!
+//! RocksDB can empty only the oldest blob files. Retention deletes rows in about that order, so most files become
+//! garbage as a whole, and need no copying. The others are collected in *rounds*, each of a few of the oldest files.
+
+/// Blob files are collected once this percentage of them is garbage, or the second if space is needed now.
+const BLOB_GARBAGE_PERCENT: u64 = 20;
+const URGENT_BLOB_GARBAGE_PERCENT: u64 = 5;
+/// The blob files of one round. Every table file refers to them and is rewritten, so a round also takes twice as many
+/// bytes as the table files have. One compaction then copies at most this much, or about twice its input.
+const ROUND_BYTES: u64 = 512 << 20;
+/// A table file in which this percentage of the entries are tombstones is from a purge. Short workflows also leave many
+/// tombstones, which the usual compactions remove.
+const PURGE_FILE_PERCENT: u64 = 80;
+/// The store is compacted once a purge has deleted this percentage of its rows, or the second if the purge has ended.
+const PURGED_PERCENT: u64 = 25;
+const ENDED_PURGE_PERCENT: u64 = 2;
+
+/// The sizes of a store, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sizes {
+    pub tables: u64,
+    /// Including their garbage.
+    pub blobs: u64,
+    pub blob_garbage: u64,
+    pub free: u64,
+}
+
+/// The blob files that compactions empty.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Round {
+    /// How many of the oldest.
+    pub files: usize,
+    /// Whether RocksDB starts compactions for this purpose.
+    pub is_forced: bool,
+}
+
+/// One table file. RocksDB reports no entries for a file whose properties it has not read yet.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Table {
+    pub bytes: u64,
+    pub entries: u64,
+    pub tombstones: u64,
+}
+
+impl Sizes {
+    /// Returns the current round. `files` lists the size of each blob file, oldest first. `is_urgent` says that rows
+    /// were deleted in order to free space.
+    pub fn round(&self, is_urgent: bool, files: impl FnOnce() -> Vec<u64>) -> Round {
+        let percent = if is_urgent { URGENT_BLOB_GARBAGE_PERCENT } else { BLOB_GARBAGE_PERCENT };
+        let is_needed = is_urgent && self.blob_garbage >= self.free / 4;
+        if self.blob_garbage == 0 || (self.blob_garbage * 100 < self.blobs * percent && !is_needed) {
+            return Round::default();
+        }
+        let mut room = ROUND_BYTES.max(2 * self.tables).min(self.free / 4);
+        let fitting = files().into_iter().map_while(|bytes| {
+            room = room.checked_sub(bytes)?;
+            Some(())
+        });
+        // Otherwise the round waits for the compactions that happen anyway.
+        let is_forced = is_needed || self.blob_garbage * 100 >= self.tables * percent;
+        Round { files: fitting.count(), is_forced }
+    }
+}
+
+/// Returns the tombstones of purges, and their percentage of the other entries.
+pub(super) fn purged(tables: impl Iterator<Item = Table>) -> (u64, u64) {
+    let (mut tombstones, mut bytes, mut known_bytes, mut known_entries) = (0, 0, 0, 0);
+    for table in tables {
+        if table.entries > 0 && table.tombstones * 100 >= table.entries * PURGE_FILE_PERCENT {
+            tombstones += table.tombstones;
+            continue;
+        }
+        bytes += table.bytes;
+        known_bytes += if table.entries > 0 { table.bytes } else { 0 };
+        known_entries += table.entries;
+    }
+    let entries = match u128::from(known_entries).saturating_mul(bytes.into()).checked_div(known_bytes.into()) {
+        Some(entries) => entries,
+        None if bytes == 0 => 0,
+        None => u128::MAX,
+    };
+    (tombstones, u64::try_from(u128::from(tombstones) * 100 / entries.max(1)).unwrap_or(u64::MAX))
+}
+
+/// Returns whether a purge that has deleted `percent` of the rows justifies compacting all of them.
+pub(super) fn justifies_compaction(percent: u64, has_ended: bool) -> bool {
+    percent >= if has_ended { ENDED_PURGE_PERCENT } else { PURGED_PERCENT }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn a_round_needs_garbage_and_does_not_grow_with_the_blobs() {
+        let round = |tables, blob_garbage, free, is_urgent| {
+            let round =
+                Sizes { tables, blobs: 300 * GIB, blob_garbage, free }.round(is_urgent, || vec![GIB / 32; 9_600]);
+            (round.files, round.is_forced)
+        };
+        assert_eq!(round(GIB / 8, 59 * GIB, 500 * GIB, false), (0, false));
+        assert_eq!(round(GIB / 8, 60 * GIB, 500 * GIB, false), (16, true));
+        assert_eq!(round(GIB / 8, 15 * GIB, 500 * GIB, true), (16, true));
+        assert_eq!(round(GIB / 8, GIB, GIB / 2, true), (4, true), "a nearly full disk");
+        assert_eq!(round(400 * GIB, 60 * GIB, 40 * GIB, false), (320, false), "the tables outweigh the garbage");
+    }
+
+    #[test]
+    fn only_purges_count_and_unread_files_are_estimated() {
+        let table = |bytes, entries, tombstones| Table { bytes, entries, tombstones };
+        let (purge, mixed, unread) = (table(10, 100, 100), table(100, 100, 50), table(900, 0, 0));
+        assert_eq!(purged([purge, mixed, unread].into_iter()), (100, 10));
+        assert_eq!(purged([purge, unread].into_iter()), (100, 0));
+        assert_eq!(purged([mixed].into_iter()), (0, 0));
+    }
+}

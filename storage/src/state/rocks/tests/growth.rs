@@ -1,0 +1,122 @@
+//! Checks that what compactions write, and what a lookup reads, does not grow with the store.
+
+use super::*;
+
+/// Returns a key that is spread over all others, as the slot spreads real ones.
+fn key(number: u32) -> Vec<u8> {
+    let run_id = format!("{:08x}-0000-7000-8000-{number:012x}", crc32c::crc32c(&number.to_le_bytes()));
+    Key::history(&run_id, 1).encode(keys::slot_of("", &run_id))
+}
+
+fn put_all(subject: &DiskSubject, numbers: std::ops::Range<u32>, bytes: usize) {
+    let value = noise(0, bytes);
+    let mut rows = BatchBuilder::new();
+    numbers.for_each(|number| rows.put(&key(number), &value));
+    subject.store().write(&[rows.finish().expect("a small batch")]).expect("the write succeeds");
+}
+
+fn activity(subject: &DiskSubject) -> Activity {
+    subject.store().activity().expect("the store is running")
+}
+
+#[test]
+fn a_cursor_does_not_pass_the_deleted_rows_beyond_a_scan() {
+    const ROWS: u32 = 10_000;
+    const SCANS: u32 = 20;
+    let (subject, key) = (DiskSubject::new(), |number: u32| Bytes::from(format!("k{number:05}")));
+    let (store, is_kept) = (subject.store(), |number: &u32| *number < 500 && number.is_multiple_of(100));
+    store.write(&[batch(|rows| (0..ROWS).for_each(|number| rows.put(&key(number), b"")))]).expect("written");
+    store.flush().expect("flushed");
+    // The view keeps compactions from dropping the deleted rows.
+    let _older = store.view();
+    let deleted = (0..ROWS).filter(|number| !is_kept(number));
+    store.write(&[batch(|rows| deleted.for_each(|number| rows.delete(&key(number))))]).expect("written");
+    store.flush().expect("flushed");
+
+    let before = activity(&subject).read_rows;
+    for direction in [Direction::Forward, Direction::Reverse] {
+        let (mut cursor, mut found) = (store.cursor(&KeyRange::all()).expect("running"), Vec::new());
+        for first in (0..ROWS).step_by((ROWS / SCANS) as usize) {
+            let scanned =
+                cursor.scan(&KeyRange::new(key(first), key(first + ROWS / SCANS)), direction, &mut |key, _| {
+                    found.push(Bytes::copy_from_slice(key));
+                    ControlFlow::Continue(())
+                });
+            scanned.expect("scanned");
+        }
+        found.sort();
+        assert_eq!(found, (0..ROWS).filter(is_kept).map(key).collect::<Vec<_>>());
+    }
+    // In each direction, a scan passes each row and its tombstone once.
+    let read = activity(&subject).read_rows - before;
+    assert!(read < u64::from(6 * ROWS), "{read}");
+}
+
+#[test]
+fn compactions_do_not_copy_live_payloads() {
+    let subject = DiskSubject::new();
+    for flush in 0..40 {
+        put_all(&subject, flush * 16..(flush + 1) * 16, 16 << 10);
+        settled_disk_usage(&subject);
+    }
+    let (stored, compacted) = (settled_disk_usage(&subject), activity(&subject).compacted_bytes);
+    assert!(compacted > 0 && compacted < stored / 10, "{compacted} bytes were rewritten of {stored}");
+}
+
+#[test]
+fn garbage_behind_older_live_payloads_is_collected() {
+    let subject = DiskSubject::new();
+    for flush in 0..12 {
+        put_all(&subject, flush * 32..(flush + 1) * 32, 16 << 10);
+        settled_disk_usage(&subject);
+    }
+    let before = settled_disk_usage(&subject);
+    for number in (6 * 32..12 * 32).filter(|number| number % 8 != 0) {
+        subject.store().write(&[batch(|batch| batch.delete(&key(number)))]).expect("the write succeeds");
+    }
+    wait_for_disk_usage_below(&subject, before / 4 * 3);
+}
+
+#[test]
+fn a_purge_does_not_rewrite_the_store_at_every_flush() {
+    const ROWS: u32 = 12_000;
+    let subject = DiskSubject::new();
+    put_all(&subject, 0..ROWS, 40);
+    subject.rocks().drain().expect("the store is running");
+    subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
+    let (stored, before) = (settled_disk_usage(&subject), activity(&subject).compacted_bytes);
+    for flush in 0..40 {
+        let mut rows = BatchBuilder::new();
+        (flush * ROWS / 40..(flush + 1) * ROWS / 40).for_each(|number| rows.delete(&key(number)));
+        subject.store().write(&[rows.finish().expect("a small batch")]).expect("the write succeeds");
+        settled_disk_usage(&subject);
+    }
+    wait_for_disk_usage_below(&subject, stored / 4);
+    let rewritten = activity(&subject).compacted_bytes - before;
+    assert!(rewritten < 8 * stored, "{rewritten} bytes were rewritten to delete {stored}");
+}
+
+#[test]
+fn a_lookup_reads_only_a_part_of_an_index_and_a_filter() {
+    const ROWS: u32 = 40_000;
+    let directory = TempDir::new().expect("a temporary directory can be made");
+    let options = RocksOptions { cache_bytes: 32 << 10, ..RocksOptions::small() };
+    let subject = DiskSubject {
+        store: Some(RocksStore::open(&directory.path().join("state-0"), options).expect("the store opens")),
+        directory,
+        generation: 0,
+        scratches: 0,
+    };
+    (0..ROWS).step_by(10_000).for_each(|first| put_all(&subject, first..first + 10_000, 1));
+    settled_disk_usage(&subject);
+    // The blocks of level 0 are pinned.
+    subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
+    let tickers = [Ticker::NonLastLevelReadBytes, Ticker::LastLevelReadBytes];
+    let read = || tickers.map(|ticker| subject.rocks().sst.get_ticker_count(ticker)).iter().sum::<u64>();
+    let before = read();
+    for number in 0..100 {
+        assert!(subject.store().get(&key(number * 7)).expect("nothing is corrupt").is_some());
+    }
+    // The whole filter has 80 kB.
+    assert!((1..20_000).contains(&((read() - before) / 100)), "{} bytes for 100 lookups", read() - before);
+}
