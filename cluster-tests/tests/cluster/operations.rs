@@ -32,7 +32,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
                 serde_json::from_slice(&cluster.cli(node, &["status", "-o", "json"]).stdout)?;
             let is_ok = |job: &serde_json::Value| job["state"] == "ok" && job["last_success_seconds"].is_u64();
             let jobs = status["jobs"].as_array();
-            ensure!(jobs.is_some_and(|jobs| jobs.len() == 7 && jobs.iter().all(is_ok)), "{}", status["jobs"]);
+            ensure!(jobs.is_some_and(|jobs| jobs.len() == 8 && jobs.iter().all(is_ok)), "{}", status["jobs"]);
         }
         Ok(())
     })

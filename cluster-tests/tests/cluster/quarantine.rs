@@ -27,6 +27,7 @@ use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_proto::temporal::api::{protocol, update};
 use bristlecone_proto::{Message, record};
+use bristlecone_storage::state::batch::KEY_BYTES_MAX;
 use bristlecone_storage::state::keys::{EntityRow, Key, RunRow, slot_of};
 use bristlecone_tier::tier;
 use prost_types::{Any, Timestamp};
@@ -42,6 +43,8 @@ use super::{assert_error, assert_success, json};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A length that exceeds the store's limit on keys.
 const TOO_LONG: usize = 17_000;
+/// The length of a task queue name that fits into the key of an index row, but not into that of a task row.
+const TOO_LONG_FOR_TASK: usize = KEY_BYTES_MAX - 56;
 /// Bytes that are not a valid protobuf message.
 const GARBAGE: [u8; 3] = [0xFF; 3];
 
@@ -331,7 +334,7 @@ async fn start_quarantined(api: &Api, workflow_id: &str) {
             namespace: NAMESPACE.into(),
             workflow_id: workflow_id.into(),
             workflow_type: Some(WorkflowType { name: "W".into() }),
-            task_queue: queue(&"q".repeat(TOO_LONG)),
+            task_queue: queue(&"q".repeat(TOO_LONG_FOR_TASK)),
             workflow_start_delay: seconds(1),
         }
     )

@@ -32,7 +32,8 @@ pub async fn send_boundary_input(client: &mut Client, tenant: &Tenant) -> Option
         _ => {
             // The start request is within the limits, but the task row that is written when the start delay expires is
             // not. At that point there is no caller to receive a rejection, so the workflow is quarantined.
-            start.task_queue = Some(TaskQueue { name: text(key_max), ..TaskQueue::default() });
+            // The key of an index row adds 56 bytes to the queue's name, and that of a task row 57.
+            start.task_queue = Some(TaskQueue { name: text(key_max - 56), ..TaskQueue::default() });
             start.workflow_start_delay = script::millis(500);
             return quarantined_by_its_timer(client, start).await;
         }
