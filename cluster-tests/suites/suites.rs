@@ -93,6 +93,21 @@ mod readme {
     }
 }
 
+/// stores with a month of runs, and the benchmark of scripts/aged-store
+mod aged {
+    use super::*;
+
+    #[tier(ci, in_memory, slow, needs(python_sdk))]
+    fn ci() {
+        run(&mut pytest("aged", "aged", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(python_sdk))]
+    fn long() {
+        run(&mut pytest("aged", "aged", "long"));
+    }
+}
+
 /// the same calls to Bristlecone and to Temporal
 mod differential {
     use super::*;

@@ -30,6 +30,8 @@ pub struct RaftConfig {
     pub starved_election_delay: Duration,
     /// How much longer a proposal or read barrier may take while [starved](crate::Groups::set_starved).
     pub starved_commit_delay: Duration,
+    /// How long a proposal waits for a slow store to apply committed entries.
+    pub apply_timeout: Duration,
     /// Maximum number of append requests in flight per follower and group.
     pub append_window: usize,
     /// No further append request is sent to a follower while this many bytes are in flight to it.
@@ -95,6 +97,7 @@ impl Default for RaftConfig {
             sleep_after: Duration::from_secs(3),
             starved_election_delay: Duration::from_secs(4),
             starved_commit_delay: Duration::from_secs(10),
+            apply_timeout: Duration::from_secs(30),
             append_window: 16,
             append_window_bytes: 32 << 20,
             append_entries_max: 512,

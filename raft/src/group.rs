@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -157,6 +158,11 @@ impl Group {
         self.inner.shared.with_applied(super::shared::AppliedState::index)
     }
 
+    /// Returns how many snapshots this replica has installed since it was opened.
+    pub fn snapshots_installed(&self) -> u64 {
+        self.inner.shared.snapshots_installed.load(Ordering::Relaxed)
+    }
+
     /// Returns a receiver that tracks [`Group::applied`].
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.inner.shared.watch_index()
@@ -205,8 +211,8 @@ impl Group {
     }
 
     /// Replicates `decision` and waits until a quorum has synced it and this node has applied it, for at most
-    /// [`RaftConfig::proposal_timeout`], or longer while starved. A [closed gate](Group::close_gate) can delay the
-    /// start.
+    /// [`RaftConfig::proposal_timeout`], or longer while starved or while the store applies committed entries. A
+    /// [closed gate](Group::close_gate) can delay the start.
     ///
     /// # Errors
     /// - [`ProposeError::NotLeader`]: not appended. The epoch has ended; retry on the leader.
@@ -425,7 +431,14 @@ impl Group {
                 self.renew_lease(renewed_by).await;
             }
         };
-        match timeout(config.proposal_timeout(bytes) + delay, written).await {
+        let (mut written, applied_by) = (pin!(written), Instant::now() + config.apply_timeout);
+        let mut outcome = timeout(config.proposal_timeout(bytes) + delay, written.as_mut()).await;
+        // If only the store is slow, a new epoch could not begin any sooner than this entry is applied.
+        let is_applying = || self.inner.shared.committed() > self.applied() && self.local_leader_id() == Ok(leader);
+        while outcome.is_err() && Instant::now() < applied_by && is_applying() {
+            outcome = timeout(config.lease(), written.as_mut()).await;
+        }
+        match outcome {
             Ok(Some(Ok(done))) => Ok((done.data, done.log_id.index)),
             Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => {
                 Err(ProposeError::NotLeader { hint: self.hint(&forward) })

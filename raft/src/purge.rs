@@ -50,7 +50,7 @@ pub(crate) struct Purger {
     watermarks: BTreeMap<GroupId, VecDeque<FlushWatermark>>,
 }
 
-/// What limits the log that one group keeps for its replicas, in bytes.
+/// The sizes that limit the log which one group keeps for its replicas, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Room {
     /// The estimated size of the group's rows on disk.
@@ -149,6 +149,7 @@ impl Room {
         };
         let all_slots = open.iter().map(slots).sum::<u64>().max(1);
         let disk = (free / 4).max(2 << 20).min(config.keep_log_total_bytes) / open.len().max(1) as u64;
+        let disk = if planted!(KeptLogIgnoresDisk) { u64::MAX } else { disk };
         open.iter().map(|group| Self { stored: stored / all_slots * slots(group), disk }).collect()
     }
 }
@@ -206,6 +207,7 @@ fn needed_by_replicas(group: &Group, purged: u64, config: &RaftConfig, room: Roo
     let is_live = |node| acks.get(node).copied().flatten().is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT);
     let needs = replicas.iter().filter_map(|(node, matched)| {
         let index = matched.map_or(earlier, |id| id.index);
+        let if_absent = if planted!(AbsentReplicaForgotten) { 0 } else { if_absent };
         fits(index, if is_live(node) { if_live } else { if_absent }).then_some(index)
     });
     let needed = needs.chain(shared.kept_after()).min().unwrap_or(u64::MAX);

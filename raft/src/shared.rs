@@ -44,6 +44,7 @@ pub(crate) struct Shared {
     pub failure: OnceLock<FatalError>,
     pub hashes: PendingHashes,
     pub meters: Meters,
+    pub snapshots_installed: AtomicU64,
     applied: Mutex<AppliedState>,
     /// Publishes the index of the last applied entry.
     index: watch::Sender<u64>,
@@ -91,6 +92,7 @@ impl Shared {
             failure: OnceLock::new(),
             hashes: PendingHashes::default(),
             meters: Meters::new(group),
+            snapshots_installed: AtomicU64::new(0),
             applied: Mutex::new(applied),
             index,
             kept: Mutex::new(BTreeMap::new()),
@@ -155,7 +157,7 @@ impl Shared {
 
     /// Returns the highest index that may be purged while the current snapshots are being sent.
     pub fn kept_after(&self) -> Option<u64> {
-        self.kept.lock().values().min().copied()
+        self.kept.lock().values().min().copied().filter(|_| !planted!(LogPurgedDuringSnapshot))
     }
 
     pub fn needed_after(&self) -> u64 {

@@ -352,10 +352,17 @@ impl Snapshots {
         }
         let extra = extra.finish().map_err(|error| Error::Rejected(error.to_string()))?;
         let (store, files) = (shared.store.clone(), snapshot.files.clone());
-        self.tasks.blocking(move || store.ingest(&files, &extra)).await.map_err(Error::storage)?;
+        let ingest = move || {
+            if let Some(extent) = &extent {
+                store.prepare_ingest(&slots(extent), files.iter().map(|file| file.bytes).sum())?;
+            }
+            store.ingest(&files, &extra)
+        };
+        self.tasks.blocking(ingest).await.map_err(Error::storage)?;
         let index = snapshot.applied.index();
         shared.observer.installed(shared.group, index);
         shared.meters.snapshots_installed.increment(1);
+        shared.snapshots_installed.fetch_add(1, Ordering::Relaxed);
         shared.set_applied(snapshot.applied);
         self.claim(shared.group, extent).map_err(Error::ExtentTaken)
     }

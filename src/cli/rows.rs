@@ -1,6 +1,6 @@
 //! `bristlecone debug rows`: counts the rows in each table of a stopped node's state store.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -71,16 +71,19 @@ pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
 /// without a visibility record are therefore counted separately.
 fn count(store: &(impl Read + ?Sized), namespace: Option<&str>) -> anyhow::Result<BTreeMap<&'static str, u64>> {
     let mut counts: BTreeMap<&'static str, u64> = BTreeMap::new();
-    let mut known = BTreeSet::new();
-    let mut runs: BTreeMap<String, u64> = BTreeMap::new();
+    // The rows of each run of the current slot. They sort before its visibility record.
+    let (mut runs, mut current_slot, mut orphans) = (BTreeMap::<String, u64>::new(), 0, 0);
     let everything = KeyRange::new(Vec::new(), vec![0xFF; 3]);
     store.scan(&everything, Direction::Forward, &mut |key, _| {
-        let Ok((_, key)) = Key::parse(key) else {
+        let Ok((slot, key)) = Key::parse(key) else {
             *counts.entry("unknown").or_default() += 1;
             return ControlFlow::Continue(());
         };
+        if std::mem::replace(&mut current_slot, slot) != slot {
+            orphans += std::mem::take(&mut runs).into_values().sum::<u64>();
+        }
         if let Key::Visibility { run, .. } = &key {
-            known.insert(run.to_string());
+            runs.remove(&run.to_string());
         }
         if let Key::Run { run, .. } | Key::History { run, .. } = &key {
             *runs.entry(run.to_string()).or_default() += 1;
@@ -92,8 +95,7 @@ fn count(store: &(impl Read + ?Sized), namespace: Option<&str>) -> anyhow::Resul
         }
         ControlFlow::Continue(())
     })?;
-    let orphans = runs.iter().filter(|(run, _)| !known.contains(*run)).map(|(_, rows)| *rows).sum();
-    counts.insert(ORPHANS, orphans);
+    counts.insert(ORPHANS, orphans + runs.into_values().sum::<u64>());
     Ok(counts)
 }
 

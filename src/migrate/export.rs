@@ -300,8 +300,9 @@ impl Export<'_> {
 
     /// Fails now if the export is certain to fail later, so that applications are not paused in vain.
     async fn check_feasible(&self, options: Options) -> Result<()> {
-        blockers::check_permanent(&self.blockers().await?)?;
-        self.check_speed(RUN_TIME_MIN, options).await
+        // This comes first, because the search for blockers reads every open run in one call.
+        self.check_speed(RUN_TIME_MIN, options).await?;
+        blockers::check_permanent(&self.blockers().await?)
     }
 
     /// Fails soon after the copying of open runs has begun, if it is too slow. Otherwise it never completes.

@@ -131,6 +131,12 @@ bugs! {
     SnapshotCutShort,
     /// Each file of a snapshot is exported from the current rows, instead of those at the snapshot's log index.
     SnapshotViewReopened,
+    /// A leader keeps no log for a replica that does not respond.
+    AbsentReplicaForgotten,
+    /// The log that is kept for an absent replica is limited only by the size of its shard.
+    KeptLogIgnoresDisk,
+    /// A leader purges the entries that are appended while it sends a snapshot.
+    LogPurgedDuringSnapshot,
     /// A leader that is to lose its replica hands over at once, even to a voter that will do the same.
     OutgoingLeadersAlternate,
     /// The parent of a split keeps the child's slots, so both write them.

@@ -31,6 +31,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::StuckIndexKept => &["consistency"],
         Bug::FailedOfferClaimed | Bug::EarlyClaimsKept => &["early-offers"],
         Bug::SnapshotViewReopened => &["snapshots", "consistency"],
+        Bug::AbsentReplicaForgotten | Bug::KeptLogIgnoresDisk | Bug::LogPurgedDuringSnapshot => &["absence"],
         Bug::RunOwnerUnchecked
         | Bug::StaleMetadataFinal
         | Bug::StaleShardFinal

@@ -451,7 +451,7 @@ fn tuning(options: &Options) -> Tuning {
             flush_log_bytes: options.flush_log_kib << 10,
             keep_log_bytes: options.keep_log_kib << 10,
             keep_log_for_slow_bytes: options.keep_log_kib << 12,
-            keep_log_per_stored_byte: options.keep_log_kib % 3,
+            keep_log_per_stored_byte: if options.long_absences { 2 } else { options.keep_log_kib % 3 },
             snapshot_file_bytes_min: 24 << 10,
             snapshot_chunk_bytes: 16 << 10,
             snapshot_pause_per_kib: options.snapshot_pause_per_kib,

@@ -137,6 +137,8 @@ pub struct Options {
     pub waiters: bool,
     /// Whether an idle period with a rolling restart follows the workload; see `readiness.rs`.
     pub idle_period: bool,
+    /// Whether a node is absent for minutes after the workload, while the disks are small; see `absence.rs`.
+    pub long_absences: bool,
     /// Number of workers.
     pub workers: u64,
     /// Number of workflows that clients start.
@@ -219,6 +221,7 @@ impl Options {
             quick_faults: if waits.per_mille(300) { 400 } else { 0 },
             waiters: waits.per_mille(500),
             idle_period: waits.per_mille(250),
+            long_absences: false,
             workers: rng.between(2..=3),
             workflows: rng.between(8..=24) * if seed % 20 == 16 { 8 } else { 1 },
             sticky: rng.per_mille(500),
@@ -249,8 +252,8 @@ impl Options {
     }
 
     /// Gives seven seeds in eight splits, and one in four zones. One in eight gets slow snapshots and an operator who
-    /// resizes the cluster, and one in 32 a large cluster. Those are few because a run costs CPU time for each replica
-    /// and second.
+    /// resizes the cluster, another long absences, and one in 32 a large cluster. Those are few because a run costs CPU
+    /// time for each replica and second.
     #[must_use]
     pub fn with_growth(mut self) -> Self {
         let mut rng = Rng::of(self.seed, "growth");
@@ -281,7 +284,14 @@ impl Options {
         if self.nodes >= 5 && rng.per_mille(600) {
             self.faults.extend(vec![Fault::ChangeFactor; weight]);
         }
-        self
+        if self.seed % 8 == 6 { self.with_long_absences() } else { self }
+    }
+
+    /// Enables the long absences. The log is then kept in proportion to the store, as in production, and a snapshot
+    /// takes long enough for the log to grow meanwhile.
+    #[must_use]
+    pub fn with_long_absences(self) -> Self {
+        Self { long_absences: true, keep_log_kib: 64, snapshot_pause_per_kib: Duration::from_millis(4), ..self }
     }
 }
 

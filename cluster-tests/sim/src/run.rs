@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::invariants::replicas::{self, Replicas};
 use super::invariants::{
-    coalescing, concurrency, durability, exactly_once, feature_levels, linearizability, lists, liveness, ownership,
-    readiness, rows, shutdown, timers, visibility, waiters,
+    absence, coalescing, concurrency, durability, exactly_once, feature_levels, linearizability, lists, liveness,
+    ownership, readiness, rows, shutdown, timers, visibility, waiters,
 };
 use super::ledger;
 use super::options::Options;
@@ -150,6 +150,9 @@ async fn phases(world: &Arc<World>) -> Option<String> {
         check_power_cut_durability(world).await;
     }
     watch.abort();
+    if world.options.long_absences && !world.ledger.has_failed() {
+        absence::run(world).await;
+    }
     if !world.ledger.has_failed() {
         shutdown::run(world).await;
     }

@@ -98,7 +98,8 @@ pub async fn run(world: Arc<World>) -> Option<()> {
     Some(())
 }
 
-async fn register(client: &mut Client, name: String) -> Option<Tenant> {
+/// Registers a namespace. Returns `None` after a violation.
+pub async fn register(client: &mut Client, name: String) -> Option<Tenant> {
     let request = RegisterNamespaceRequest {
         namespace: name.clone(),
         workflow_execution_retention_period: script::millis(3 * 24 * 3_600_000),

@@ -29,7 +29,7 @@ const TOP: [&str; 16] = [
 ];
 
 /// The directories of the crates. Each may depend only on those before it.
-const CRATES: [&str; 24] = [
+const CRATES: [&str; 25] = [
     "cluster-tests/tidy",
     "cluster-tests/tier",
     "proto/api",
@@ -53,6 +53,7 @@ const CRATES: [&str; 24] = [
     "src/node",
     "src/cli",
     "",
+    "cluster-tests/aged",
     "cluster-tests/sim",
     "cluster-tests/suites",
 ];

@@ -37,6 +37,21 @@ fn follower(shard: &Driver) -> NodeId {
     shard.group.status().leader % 3 + 1
 }
 
+/// The lock delays the apply of a split, as a stalled store delays that of any entry.
+#[tokio::test(start_paused = true)]
+async fn a_proposal_waits_for_a_slow_apply_but_not_for_a_hung_one() {
+    for (seconds, outcome) in [(20, Ok(())), (40, Err(ProposeError::Unknown))] {
+        let cluster = Cluster::of_three(200).await;
+        let shard = cluster.lead(1).await;
+        let lock = cluster.groups(shard.group.status().leader).node.snapshots.splits.group_rows.lock().await;
+        let release = async move {
+            sleep(Duration::from_secs(seconds)).await;
+            drop(lock);
+        };
+        assert_eq!(tokio::join!(split(&shard, HALF), release).0.map(drop), outcome);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn each_half_writes_only_its_own_slots() {
     let cluster = Cluster::of_three(201).await;

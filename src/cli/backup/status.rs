@@ -6,6 +6,7 @@ use bristlecone_engine::metadata::backup::{full_interval, verify_interval};
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::{BackupStatusRequest, BackupStatusResponse};
 use bristlecone_proto::backup::{BaseProgress, GroupProgress, PointSummary};
+use bristlecone_storage::state::keys::slot_of_key;
 use indicatif::{HumanBytes, HumanCount};
 use prost_types::Timestamp;
 use serde::Serialize;
@@ -232,7 +233,7 @@ impl UploadView {
 fn slots_done(group: &GroupProgress) -> (u64, u64) {
     let extent = group.start.and_then(|start| start.extent).unwrap_or_default();
     let all = extent.end_slot.saturating_sub(extent.first_slot);
-    let next = group.next_key.first_chunk().map_or(0, |slot| u32::from(u16::from_be_bytes(*slot)));
+    let next = slot_of_key(&group.next_key).map_or(0, u32::from);
     let done = if group.is_complete { all } else { next.saturating_sub(extent.first_slot).min(all) };
     (done.into(), all.into())
 }

@@ -132,6 +132,23 @@ fn reports_replicas_that_lag_or_need_a_snapshot() {
 }
 
 #[test]
+fn a_replica_that_needs_a_snapshot_is_no_redundancy() {
+    let view = |purged_index, responding: &[u64]| {
+        let mut status = three_nodes();
+        for (node, reply) in status.nodes.iter_mut().filter(|(node, _)| **node != 3) {
+            (reply.groups[1].last_index, reply.groups[1].purged_index) = (50 - node, purged_index);
+        }
+        status.nodes.retain(|node, _| responding.contains(node));
+        let view = ClusterView::new(&status);
+        (view.survives, view.failures_tolerated, view.quorum_lost)
+    };
+    assert_eq!(view(10, &[1, 2, 3]), ("any one node".into(), 1, false));
+    assert_eq!(view(11, &[1, 2, 3]), ("no failure".into(), 0, false));
+    // The snapshot restores the quorum, so the remedies for a lost one would do harm.
+    assert_eq!(view(11, &[1, 3]), ("no failure".into(), 0, false));
+}
+
+#[test]
 fn removing_a_dead_node_leaves_the_cluster_under_replicated() {
     let mut status = three_nodes();
     status.members.retain(|member| member.node_id != 3);

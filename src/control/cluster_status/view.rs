@@ -167,7 +167,10 @@ pub struct GroupView {
     pub voter_sets: Vec<Vec<u64>>,
     /// The voters that responded and are not suspended.
     pub live_voters: Vec<u64>,
-    /// The other voters.
+    /// The live voters that need no snapshot. The others cannot help to commit until they have it, which may take hours.
+    #[serde(skip)]
+    pub replicating_voters: Vec<u64>,
+    /// The voters that are not live.
     pub missing_voters: Vec<u64>,
     /// Too few voters are live to elect a leader or commit.
     pub quorum_lost: bool,
@@ -402,6 +405,9 @@ impl GroupView {
         let replicas = best.voters.iter().chain(&best.learners).filter(|_| leader.is_some());
         let own_report = |node: u64| reports.iter().find(|(of, _)| *of == node).map(|(_, own)| *own);
         let lag = replicas.filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?))).collect();
+        let needs_snapshot = |node| own_report(node).is_some_and(|own| own.last_index < best.purged_index);
+        let sets: Vec<&[u64]> = voter_sets.iter().map(Vec::as_slice).collect();
+        let replicating = Redundancy::of_voters(&sets, |node| redundancy.live.contains(&node) && !needs_snapshot(node));
         // If no replica describes the shard, the map still does.
         let unreported = shard.filter(|_| best.voters.is_empty() && id == mapped);
         Self {
@@ -419,7 +425,8 @@ impl GroupView {
             voter_sets,
             quorum_lost: !redundancy.has_quorum(),
             under_replicated: redundancy.live.len() < voters_wanted(id, factor) && !is_development_server(status),
-            failures_tolerated: redundancy.failures_tolerated.unwrap_or(0),
+            failures_tolerated: replicating.failures_tolerated.unwrap_or(0),
+            replicating_voters: replicating.live,
             live_voters: redundancy.live,
             missing_voters: redundancy.down,
             learners: best.learners,

@@ -143,7 +143,7 @@ impl NamespaceData {
     ) -> Result<Vec<remains::Item>> {
         let (mut items, mut left, view) = (Vec::new(), BTreeMap::new(), self.router.meta());
         let take = |page: Remains| -> Result<()> {
-            let first = page.next.first_chunk().map(|slot| Slot::from_be_bytes(*slot));
+            let first = keys::slot_of_key(&page.next);
             let end = page.slots.map(|covered| slots::of_message(covered).end);
             left.extend(first.zip(end).map(|(first, end)| (first, (end, page.next))));
             items.extend(page.items);

@@ -7,9 +7,13 @@
 //! only when they become near, so slots are never polled. If the near rows exceed the shard's share of memory, the rows
 //! that are due last are evicted, and are read again as the earlier ones fire.
 //!
+//! Rows fire in the order of their times, except that namespaces with many overdue rows take turns with the others
+//! (`deadlines/lanes.rs`).
+//!
 //! The rows of a frozen namespace stay in the store, but scans pass over them and the actor drops their wakes. All
 //! slots are read again when a namespace thaws.
 
+mod lanes;
 mod near;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -22,6 +26,7 @@ use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
+use lanes::{Lanes, lane_of};
 use metrics::{Histogram, histogram};
 use near::{Near, Row};
 
@@ -38,12 +43,17 @@ pub const WAKES_MAX: usize = 256;
 const SCANNED_MAX: usize = 32_768;
 /// Maximum size of the rows that one scan returns, so that the first timers fire soon however many are due.
 const SCAN_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of rows of other lanes or frozen namespaces that one scan passes in a slot. The next continues there.
+const PASSED_PER_SLOT_MAX: usize = 512;
+
+/// Each slot with the row to start at, or `None` to start at its first row.
+type Starts = BTreeMap<Slot, Option<Row>>;
 
 /// The deadlines of one shard.
 #[derive(Debug)]
 pub struct Deadlines {
     /// Rows that are due before the horizon.
-    near: Near,
+    near: Lanes,
     /// Retries of failed wakes. A retry may have no deadline row to reload it from, so it cannot be evicted.
     retries: BTreeSet<Row>,
     /// The earliest row of each slot that is due at or after the horizon.
@@ -62,8 +72,9 @@ pub struct Deadlines {
 /// A request to read deadline rows.
 #[derive(Debug)]
 pub struct Scan {
-    /// Each slot with the row to start at, or `None` to start at its first row.
-    slots: BTreeMap<Slot, Option<Row>>,
+    /// The slots to read for each lane, and the namespaces that have their own.
+    lanes: Vec<Starts>,
+    namespaces: Vec<String>,
     horizon: UnixNanos,
     bytes_max: usize,
     frozen: FrozenNamespaces,
@@ -72,7 +83,7 @@ pub struct Scan {
 /// The rows that a [`Scan`] read.
 #[derive(Debug)]
 pub struct ScanResult {
-    near: Near,
+    lanes: Vec<Near>,
     far: Vec<(Slot, UnixNanos)>,
 }
 
@@ -80,7 +91,7 @@ impl Deadlines {
     /// Creates an empty set whose near rows stay within `share`.
     pub fn new(share: CacheShare) -> Self {
         Self {
-            near: Near::new(share.equal_part()),
+            near: Lanes::new(share.equal_part()),
             retries: BTreeSet::new(),
             far: BTreeMap::new(),
             horizon: 0,
@@ -152,7 +163,7 @@ impl Deadlines {
         if !self.is_scanning && (self.near.needs_reload() || !self.thawed.is_empty()) {
             return Some(0);
         }
-        self.sets().iter().filter_map(|set| set.first().map(|(due, _)| *due)).min()
+        self.sets().filter_map(|set| set.first().map(|(due, _)| *due)).min()
     }
 
     /// Takes the entities with the oldest due deadlines, at most [`WAKES_MAX`].
@@ -162,10 +173,14 @@ impl Deadlines {
     pub fn due(&mut self, now: UnixNanos, skipped: &[&str]) -> Vec<EntityKey> {
         let mut entities = BTreeSet::new();
         let mut all = Vec::new();
-        for set in self.sets() {
+        let is_due = |set: &BTreeSet<Row>| set.first().is_some_and(|(due, _)| *due <= now);
+        let mut sets_left = self.sets().filter(|set| is_due(set)).count();
+        for set in self.sets().filter(|set| is_due(set)) {
+            let share = (WAKES_MAX - entities.len()).div_ceil(sets_left);
+            sets_left -= 1;
             let due = set.iter().take_while(|(due, _)| *due <= now).take(SCANNED_MAX);
             let wanted = due.filter(|(_, entity)| !skipped.contains(&entity.namespace_id()));
-            let taken: Vec<_> = wanted.take(WAKES_MAX - entities.len()).cloned().collect();
+            let taken: Vec<_> = wanted.take(share).cloned().collect();
             entities.extend(taken.iter().map(|(_, entity)| entity.clone()));
             all.extend(taken);
         }
@@ -181,15 +196,15 @@ impl Deadlines {
         entities.into_iter().collect()
     }
 
-    fn sets(&self) -> [&BTreeSet<Row>; 3] {
-        [&self.retries, self.near.rows(), &self.soft]
+    fn sets(&self) -> impl Iterator<Item = &BTreeSet<Row>> {
+        [&self.retries, &self.soft].into_iter().chain(self.near.iter().map(Near::rows))
     }
 
     /// Returns the scan of all slots that starts an epoch. The shard need not wait for it: a row that is deleted in the
     /// meantime only causes a needless wake.
     pub fn first_scan(&mut self, slots: Range<Slot>, now: UnixNanos) -> Scan {
         self.horizon = now + nanos(HORIZON);
-        self.begin_scan(slots.map(|slot| (slot, None)).collect())
+        self.begin_scan(vec![slots.map(|slot| (slot, None)).collect()])
     }
 
     /// Returns a scan of the rows that have come within the horizon or must be reloaded, if there are any. Its result
@@ -199,37 +214,50 @@ impl Deadlines {
     /// horizon.
     pub fn next_scan(&mut self, now: UnixNanos) -> Option<Scan> {
         // Settling takes the account's lock, so skip it when nothing has changed.
-        if self.near.evictions > 0 || self.share.bytes() != self.near.bytes.max(1) {
-            self.share.settle(self.near.bytes, std::mem::take(&mut self.near.evictions));
+        let (bytes, evictions) = (self.near.bytes(), self.near.take_evictions());
+        if evictions > 0 || self.share.bytes() != bytes.max(1) {
+            self.share.settle(bytes, evictions);
+        }
+        if !self.is_scanning {
+            self.near.regroup(now);
         }
         self.near.resize(self.share.equal_part());
         if self.is_scanning {
             return None;
         }
-        let mut slots = BTreeMap::new();
-        if self.near.needs_reload() {
-            slots.extend(self.near.take_evicted().into_iter().map(|(slot, first)| (slot, Some(first))));
-        }
+        let mut for_all = Starts::new();
         if now + nanos(HORIZON / 3) >= self.horizon {
             self.horizon = now + nanos(HORIZON);
-            for (slot, due) in self.far.iter().filter(|(_, due)| **due < self.horizon) {
-                // A scan from the slot's first key would pass the tombstones of all past deadlines.
-                let first = (due.saturating_sub(1), EntityKey::new("", ""));
-                slots
-                    .entry(*slot)
-                    .and_modify(|evicted| *evicted = evicted.take().min(Some(first.clone())))
-                    .or_insert(Some(first));
-            }
-            self.far.retain(|_, due| *due >= self.horizon);
+            // A scan from the slot's first key would pass the tombstones of all past deadlines.
+            let start = |(slot, due): (Slot, UnixNanos)| (slot, Some((due.saturating_sub(1), EntityKey::new("", ""))));
+            for_all.extend(self.far.extract_if(.., |_, due| *due < self.horizon).map(start));
         }
-        slots.extend(std::mem::take(&mut self.thawed).map(|slot| (slot, None)));
-        (!slots.is_empty()).then(|| self.begin_scan(slots))
+        for_all.extend(std::mem::take(&mut self.thawed).map(|slot| (slot, None)));
+        if for_all.is_empty() && !self.near.needs_reload() {
+            return None;
+        }
+        let of_lane = |lane: &mut Near| {
+            let mut starts = for_all.clone();
+            for (slot, first) in if lane.needs_reload() { lane.take_evicted() } else { BTreeMap::new() } {
+                let start = starts.entry(slot).or_insert_with(|| Some(first.clone()));
+                *start = start.take().min(Some(first));
+            }
+            starts
+        };
+        let lanes = self.near.iter_mut().map(of_lane).collect();
+        Some(self.begin_scan(lanes))
     }
 
-    fn begin_scan(&mut self, slots: BTreeMap<Slot, Option<Row>>) -> Scan {
+    fn begin_scan(&mut self, lanes: Vec<Starts>) -> Scan {
         self.is_scanning = true;
-        let bytes_max = (self.share.equal_part() / 2).min(SCAN_BYTES_MAX);
-        Scan { slots, horizon: self.horizon, bytes_max, frozen: Arc::clone(&self.frozen) }
+        let bytes_max = (self.share.equal_part() / 2).min(SCAN_BYTES_MAX) / lanes.len();
+        Scan {
+            lanes,
+            namespaces: self.near.namespaces().to_vec(),
+            horizon: self.horizon,
+            bytes_max,
+            frozen: Arc::clone(&self.frozen),
+        }
     }
 
     /// Adds the rows that a [`Scan`] read.
@@ -238,7 +266,9 @@ impl Deadlines {
         if planted!(DeadlinesForgotten) {
             return;
         }
-        self.near.merge(found.near);
+        for (lane, rows) in self.near.iter_mut().zip(found.lanes) {
+            lane.merge(rows);
+        }
         for (slot, due) in found.far {
             let earliest = self.far.entry(slot).or_insert(due);
             *earliest = due.min(*earliest);
@@ -252,30 +282,51 @@ impl Scan {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn read(self, rows: &(impl Read + ?Sized)) -> Result<ScanResult, Error> {
-        let mut found = ScanResult { near: Near::new(self.bytes_max), far: Vec::new() };
-        for (slot, first) in self.slots {
-            let mut range = keys::deadlines(slot);
-            if let Some((due, entity)) = &first {
-                let (namespace, workflow) = (Id::new(entity.namespace_id()), entity.workflow_id().into());
-                range = KeyRange::new(Key::Deadline { due: *due, namespace, workflow }.encode(slot), range.end);
+        let mut found = ScanResult { lanes: Vec::new(), far: Vec::new() };
+        for (lane, starts) in self.lanes.iter().enumerate() {
+            let mut near = Near::new(self.bytes_max);
+            for (slot, first) in starts {
+                let far = self.read_slot(rows, lane, (*slot, first.as_ref()), &mut near)?;
+                found.far.extend(far.map(|due| (*slot, due)));
             }
-            rows.scan(&range, Direction::Forward, &mut |key, _| {
-                let Ok((_, Key::Deadline { due, namespace, workflow })) = Key::parse(key) else {
-                    return ControlFlow::Continue(());
-                };
-                if due >= self.horizon {
-                    found.far.push((slot, due));
-                    return ControlFlow::Break(());
-                }
-                let namespace = namespace.to_string();
-                if self.frozen.contains(&namespace) {
-                    return ControlFlow::Continue(());
-                }
-                found.near.insert((due, EntityKey::new(&namespace, &workflow)));
-                if found.near.has_evicted_in(slot) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
+            found.lanes.push(near);
         }
         Ok(found)
+    }
+
+    /// Adds a lane's rows in one slot to `near`. Returns the first time after the horizon, if the scan reaches one.
+    fn read_slot(
+        &self,
+        rows: &(impl Read + ?Sized),
+        lane: usize,
+        (slot, first): (Slot, Option<&Row>),
+        near: &mut Near,
+    ) -> Result<Option<UnixNanos>, Error> {
+        let mut range = keys::deadlines(slot);
+        if let Some((due, entity)) = first {
+            let (namespace, workflow) = (Id::new(entity.namespace_id()), entity.workflow_id().into());
+            range = KeyRange::new(Key::Deadline { due: *due, namespace, workflow }.encode(slot), range.end);
+        }
+        let (mut far, mut passed) = (None, 0);
+        rows.scan(&range, Direction::Forward, &mut |key, _| {
+            let Ok((_, Key::Deadline { due, namespace, workflow })) = Key::parse(key) else {
+                return ControlFlow::Continue(());
+            };
+            if due >= self.horizon {
+                far = Some(due);
+                return ControlFlow::Break(());
+            }
+            let namespace = namespace.to_string();
+            if !self.frozen.contains(&namespace) && lane_of(&self.namespaces, &namespace) == lane {
+                near.insert((due, EntityKey::new(&namespace, &workflow)));
+            } else if passed == PASSED_PER_SLOT_MAX {
+                near.mark_evicted((due, EntityKey::new(&namespace, &workflow)));
+            } else {
+                passed += 1;
+            }
+            if near.has_evicted_in(slot) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(far)
     }
 }
 
@@ -304,9 +355,9 @@ mod tests {
         assert_eq!(deadlines.due(20 * SECOND, &[]).len(), 2);
         assert_eq!(deadlines.next(), None);
         assert!(deadlines.next_scan(30 * SECOND).is_none());
-        let Scan { slots, horizon, .. } = deadlines.next_scan(45 * SECOND).expect("the horizon is near");
+        let Scan { lanes, horizon, .. } = deadlines.next_scan(45 * SECOND).expect("the horizon is near");
         let before_far = (100 * SECOND - 1, EntityKey::new("", ""));
-        assert_eq!((slots, horizon), ([(3, Some(before_far))].into(), 105 * SECOND));
+        assert_eq!((lanes, horizon), (vec![[(3, Some(before_far))].into()], 105 * SECOND));
     }
 
     /// Rows are never deleted here, and hundreds are due at the same instant. Neither may prevent reading later rows.
@@ -335,7 +386,7 @@ mod tests {
             for (second, expected) in expected {
                 let mut woken = BTreeSet::new();
                 loop {
-                    assert!(deadlines.near.bytes <= BYTES_MAX);
+                    assert!(deadlines.near.bytes() <= BYTES_MAX);
                     woken.extend(deadlines.due(second * SECOND, &[]));
                     let Some(scan) = deadlines.next_scan(second * SECOND) else { break };
                     deadlines.finish_scan(scan.read(&store).unwrap());
@@ -343,6 +394,61 @@ mod tests {
                 assert_eq!(woken, expected, "second {second}");
             }
         }
+    }
+
+    #[test]
+    fn overdue_timers_of_one_namespace_do_not_delay_those_of_another() {
+        const BURST: usize = 30 * WAKES_MAX;
+        let id = |namespace: &str, number: usize| EntityId {
+            namespace_id: namespace.into(),
+            encoded_id: number.to_string(),
+            ..EntityId::default()
+        };
+        let burst = (0..BURST).map(|number| (id("busy", number), SECOND));
+        let (store, mut batch) = (RocksStore::in_memory(RocksOptions::small()).unwrap(), BatchBuilder::new());
+        for (id, due) in burst.chain((0..3).map(|number| (id("quiet", number), 2 * SECOND))) {
+            let row = bristlecone_machine::Row::Deadline { due, armed: true };
+            rows::write(keys::slot_of(&id.namespace_id, &id.encoded_id), &id, &row, &mut batch);
+        }
+        store.write(&[batch.finish().unwrap()]).unwrap();
+
+        for bytes_max in [100_000, 10_000_000] {
+            let (mut deadlines, mut woken) = (Deadlines::new(CacheShare::alone(bytes_max)), Vec::new());
+            let found = deadlines.first_scan(0..keys::SLOTS, 5 * SECOND).read(&store).unwrap();
+            deadlines.finish_scan(found);
+            while deadlines.next().is_some() {
+                woken.extend(deadlines.due(5 * SECOND, &[]));
+                if let Some(scan) = deadlines.next_scan(5 * SECOND) {
+                    deadlines.finish_scan(scan.read(&store).unwrap());
+                }
+            }
+            let waited = woken.iter().rposition(|entity| entity.namespace_id() == "quiet").unwrap();
+            assert!(waited < 4 * WAKES_MAX, "{waited}");
+            assert_eq!(BTreeSet::from_iter(woken).len(), BURST + 3);
+            assert!(deadlines.near.namespaces().is_empty());
+        }
+    }
+
+    #[test]
+    fn a_scan_continues_after_many_rows_of_a_frozen_namespace() {
+        let (store, mut batch) = (RocksStore::in_memory(RocksOptions::small()).unwrap(), BatchBuilder::new());
+        let (frozen, last) = (EntityKey::new("frozen", "a"), 2 * PASSED_PER_SLOT_MAX as i64 + 5);
+        let mut others = (0..u32::MAX).map(|number| EntityKey::new("other", &number.to_string()));
+        let neighbor = others.find(|entity| entity.slot() == frozen.slot()).unwrap();
+        for (due, entity) in (0..last).map(|due| (due, &frozen)).chain([(last, &neighbor)]) {
+            let (namespace, workflow) = (Id::new(entity.namespace_id()), entity.workflow_id().into());
+            batch.put(&Key::Deadline { due, namespace, workflow }.encode(frozen.slot()), b"");
+        }
+        store.write(&[batch.finish().unwrap()]).unwrap();
+
+        let (mut deadlines, mut scans) = (Deadlines::new(CacheShare::default()), 0);
+        deadlines.set_frozen(&Arc::new(["frozen".to_owned()].into()), &(0..keys::SLOTS));
+        let mut scan = Some(deadlines.first_scan(0..keys::SLOTS, 0));
+        while let Some(next) = scan {
+            deadlines.finish_scan(next.read(&store).unwrap());
+            (scan, scans) = (deadlines.next_scan(0), scans + 1);
+        }
+        assert_eq!((scans, deadlines.due(SECOND, &[])), (3, vec![neighbor]));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use bristlecone_machine::Entity;
 use bristlecone_machine::activity::commands;
 use bristlecone_proto::entity::{ActivityTaskToken, EntityId, Reply, input};
 use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::record::Visibility;
 use bristlecone_storage::state::BatchBuilder;
 
 use super::delivery::Delivery;
@@ -12,6 +13,7 @@ use super::due_calls::NewCall;
 use super::due_runs::DueChange;
 use super::mailbox::{Claim, Responder, ShardMessage, reject};
 use super::metrics::{BatchMetrics, Transition};
+use super::retention::ClosedRuns;
 use super::traced::RequestTrace;
 use super::{CallError, EntityKey};
 
@@ -37,6 +39,8 @@ pub struct Effects {
     pub due_changes: Vec<DueChange>,
     /// Call rows that the batch writes.
     pub calls: Vec<NewCall>,
+    /// The closed runs whose records the batch writes.
+    pub closed: ClosedRuns,
     /// The metrics to publish.
     pub metrics: BatchMetrics,
     /// The runs that the batch starts and closes.
@@ -119,6 +123,11 @@ impl PendingBatch {
     /// Records that the batch writes a call row.
     pub fn call_added(&mut self, call: NewCall) {
         self.effects.calls.push(call);
+    }
+
+    /// Records that the batch writes a visibility record.
+    pub fn record_written(&mut self, run: &Visibility) {
+        self.effects.closed.add(run);
     }
 
     /// Adds a step's metrics.

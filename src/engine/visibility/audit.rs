@@ -18,11 +18,15 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::index;
 use crate::loader::{self, LoadError};
 
-/// What an audit checks.
+/// The most records of a namespace in one slot whose index is compared as a whole. That takes a few seconds.
+const CHECKSUMMED_RECORDS_MAX: usize = 400_000;
+
+/// The namespaces and limits of an audit.
 #[derive(Debug, Clone)]
 pub struct Scope {
     /// The ids of all namespaces.
@@ -31,7 +35,8 @@ pub struct Scope {
     pub only: String,
     /// Index rows above this version may be missing.
     pub index_version: u32,
-    /// The audit ends after visiting this many rows. A namespace's counters in the slot are checked as a whole.
+    /// The audit ends after visiting this many rows. A namespace's counters in the slot are checked as a whole, and so is
+    /// its index if that has no fault.
     pub rows_max: usize,
 }
 
@@ -79,6 +84,12 @@ pub fn audit(rows: &dyn Read, slot: Slot, range: &KeyRange, scope: &Scope) -> Re
             let (wrong, records) = wrong_counts(rows, slot, namespace_id)?;
             auditor.faults.miscounted += wrong.len() as u64;
             miscounted.extend((!wrong.is_empty()).then(|| namespace_id.to_owned()));
+            left = left.saturating_sub(records);
+            next = (left == 0).then_some(table.end);
+        } else if table == keys::indexes(slot, namespace_id)
+            && range.covers(&table)
+            && let Some(records) = records_if_index_is_exact(rows, slot, namespace_id)?
+        {
             left = left.saturating_sub(records);
             next = (left == 0).then_some(table.end);
         } else {
@@ -157,6 +168,31 @@ pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<(
         ControlFlow::Continue(())
     })?;
     Ok((wrong, records))
+}
+
+/// Returns the number of a namespace's records in the slot, if its index has exactly their rows. Comparing checksums
+/// takes a tenth of the time of looking up the record of each row. Returns `None` if there are too many for one slice.
+fn records_if_index_is_exact(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<Option<usize>, Error> {
+    let (mut checksum, mut records, mut encoded) = (0, 0, Vec::new());
+    rows.scan_uncached(&keys::visibility(slot, namespace_id), &mut |key, record| {
+        if let (Ok((_, Key::Visibility { run, .. })), Ok(record)) = (Key::parse(key), Visibility::decode(record)) {
+            for row in index::index_rows(namespace_id, &run.to_string(), &record) {
+                encoded.clear();
+                row.encode_to(slot, &mut encoded);
+                checksum ^= xxh3_128(&encoded);
+            }
+        }
+        records += 1;
+        if records > CHECKSUMMED_RECORDS_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    if records > CHECKSUMMED_RECORDS_MAX {
+        return Ok(None);
+    }
+    rows.scan_uncached(&keys::indexes(slot, namespace_id), &mut |key, _| {
+        checksum ^= xxh3_128(key);
+        ControlFlow::Continue(())
+    })?;
+    Ok((checksum == 0).then_some(records))
 }
 
 struct Auditor<'a> {
@@ -273,6 +309,10 @@ impl Auditor<'_> {
 
     /// Finds a visibility record whose run does not exist.
     fn check_record(&mut self, namespace_id: &str, run_id: &str) -> Result<(), Error> {
+        let head = loader::head(self.rows, self.slot, run_id)?;
+        if head.is_some_and(|head| head.namespace_id == namespace_id && !head.is_staged) {
+            return Ok(());
+        }
         let workflow_id = record(self.rows, self.slot, namespace_id, run_id)?.unwrap_or_default().workflow_id;
         match expected(self.rows, self.slot, &entity_id(namespace_id, &workflow_id), run_id) {
             Ok(Some(_)) | Err(LoadError::Corrupt(_)) => {}

@@ -63,7 +63,7 @@ pub enum SearchError {
     /// The slice has reached its hard limit.
     #[error("the search took too long")]
     TooLong,
-    /// Nobody waits for the result.
+    /// The caller no longer waits for the result.
     #[error("the search was canceled")]
     Canceled,
     /// A plan that is only being tried costs more than another. It never leaves this module.

@@ -143,7 +143,7 @@ impl Read for Overlay {
 }
 
 fn slot_of_key(key: &[u8]) -> Slot {
-    key.first_chunk().map_or(0, |slot| Slot::from_be_bytes(*slot))
+    keys::slot_of_key(key).unwrap_or(0)
 }
 
 #[cfg(test)]

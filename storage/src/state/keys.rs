@@ -42,6 +42,11 @@ pub fn slot_of(namespace_id: &str, business_id: &str) -> Slot {
     (hash >> 54) as Slot
 }
 
+/// Returns the slot with which an encoded key begins, or `None` if the key is shorter than a slot.
+pub fn slot_of_key(key: &[u8]) -> Option<Slot> {
+    key.first_chunk().map(|slot| Slot::from_be_bytes(*slot))
+}
+
 tagged! {
     /// The part of a key that follows the slot. Each variant is a table.
     pub enum Key<'a> {

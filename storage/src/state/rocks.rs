@@ -33,14 +33,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use metrics::{Histogram, histogram};
+use metrics::{Histogram, gauge, histogram};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::statistics::Ticker;
 use rocksdb::{
-    Cache, DB, DBRawIterator, Env, IngestExternalFileOptions, Options, ReadOptions, ReadTier, Snapshot, properties,
+    BottommostLevelCompaction, Cache, CompactOptions, DB, DBRawIterator, Env, IngestExternalFileOptions, Options,
+    ReadOptions, ReadTier, Snapshot, properties,
 };
 
-use super::batch::Batch;
+use super::batch::{Batch, BatchBuilder};
 use super::buffer::Overlay;
 use super::error::{Error, Result};
 use super::keys;
@@ -409,6 +410,29 @@ impl StateStore for RocksStore {
         ingested.map_err(|error| self.write_failed(error))
     }
 
+    /// An ingested file stays above every file whose bounds overlap it. Each level has a file that spans the gap of a
+    /// missing shard, so the whole snapshot would go into level 0, whose files are all compacted together.
+    fn prepare_ingest(&self, range: &KeyRange, bytes: u64) -> Result<()> {
+        let usage = self.usage()?;
+        let has_room = |directory: &PathBuf| reclaim::free_bytes(directory) > usage.unflushed + usage.compaction;
+        if bytes < self.options.level_base_bytes() || !self.directory.as_ref().is_some_and(has_room) {
+            return Ok(());
+        }
+        // RocksDB does not compact a range without keys, but a tombstone counts as one.
+        if self.get(&range.start)?.is_none() {
+            let mut tombstone = BatchBuilder::new();
+            tombstone.delete(&range.start);
+            self.write(&[tombstone.finish().map_err(|error| Error::Invalid(error.to_string()))?])?;
+            self.flush_now()?;
+        }
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Skip);
+        // The next write or flush reports a failure.
+        self.db.compact_range_opt(Some(&range.start), Some(&range.end), &options);
+        Ok(())
+    }
+
     fn load(&self, batches: &[Batch], staging: &Path) -> Result<()> {
         if self.directory.is_none() || batches.iter().all(Batch::is_empty) {
             return self.write(batches);
@@ -458,12 +482,15 @@ impl StateStore for RocksStore {
         // Vary the first part, so that a node that restarts before each scrub ends still covers all of them in time.
         let first = usize::try_from(self.db.latest_sequence_number()).unwrap_or(0) % parts.len();
         parts.rotate_left(first);
-        for part in parts.into_iter().take_while(|_| is_wanted()) {
+        let (progress, share) = (gauge!("storage_scrub_progress"), 1.0 / parts.len() as f64);
+        for (done, part) in parts.into_iter().take_while(|_| is_wanted()).enumerate() {
+            progress.set(done as f64 * share);
             self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
             let verified = verify_files(directory, &part, is_wanted);
             self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
             verified.map_err(|error| self.note_corruption(integrity::attribute_error(directory, classify(error))))?;
         }
+        progress.set(1);
         Ok(())
     }
 

@@ -216,6 +216,15 @@ pub trait StateStore: Read + Sync + 'static {
     /// - Any error of [`StateStore::write`].
     fn ingest(&self, files: &[SnapshotFile], extra: &Batch) -> Result<()>;
 
+    /// Prepares for the ingest of `bytes` into `range`, so that they need not be rewritten in one compaction. Changes
+    /// no row and blocks no write, but may take as long as rewriting the rows in `range`. Nothing else may write those.
+    ///
+    /// # Errors
+    /// As for [`StateStore::write`].
+    fn prepare_ingest(&self, _range: &KeyRange, _bytes: u64) -> Result<()> {
+        Ok(())
+    }
+
     /// Adds many rows at once, faster than [`StateStore::write`]. The batches must hold only puts, in ascending order
     /// of their keys. The store may create a file at `staging`, which remains only after a failure.
     ///

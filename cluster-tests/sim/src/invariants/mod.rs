@@ -3,6 +3,7 @@
 //! A violation message starts with the label of its invariant, such as `durability`. `docs/internals/simulation.md`
 //! lists the labels, and the `detection` module matches on them.
 
+pub(crate) mod absence;
 pub(crate) mod archival;
 pub(crate) mod bootstrap;
 pub(crate) mod callbacks;

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::metadata::register;
 use super::{TestCluster, internals, until};
-use crate::invariants::replicas;
+use crate::invariants::{absence, replicas};
 use crate::node::{DATA, SimNode};
 use crate::options::Options;
 use crate::tenants::Tenant;
@@ -63,6 +63,15 @@ pub(super) async fn across_partition(seed: u64) -> anyhow::Result<()> {
     replicas::rows(world);
     ensure!(!world.ledger.has_failed(), "violated: snapshots: after the snapshot, {:?}", world.ledger.violations());
     Ok(())
+}
+
+/// The long absences of a seeded run, without its faults.
+pub(super) async fn after_long_absences(seed: u64) -> anyhow::Result<()> {
+    let options = Options { shards: 1, mixed: false, ..Options::draw(seed) }.with_long_absences();
+    let mut cluster = TestCluster::with_options(options).await?;
+    cluster.supervise();
+    absence::run(&cluster.world).await;
+    cluster.check()
 }
 
 async fn start_workflows(

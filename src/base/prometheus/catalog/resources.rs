@@ -19,6 +19,8 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("storage_capacity_bytes", "Size of that disk. 0 for an in-memory server."),
     gauge("storage_memtable_bytes", "Memory that holds rows which RocksDB has not flushed yet."),
     histogram("storage_flush_latency", Seconds, "Seconds per flush that the node requested, mostly to trim its log."),
+    gauge("storage_scrub_progress", "Share of the store that the current scrub has verified. 1 between scrubs.")
+        .on_first_use(),
     counter("storage_flushed_bytes", "Bytes that flushes wrote."),
     counter("storage_compacted_bytes", "Bytes that compactions wrote."),
     gauge("storage_compaction_pending_bytes", "Estimated bytes that compactions still have to rewrite."),

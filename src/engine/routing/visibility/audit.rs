@@ -80,7 +80,7 @@ impl VisibilityClient {
         rebuild: bool,
         deadline: Instant,
     ) -> Result<VisibilityReport> {
-        let slot = from.first_chunk().map(|slot| Slot::from_be_bytes(*slot)).filter(|slot| *slot < SLOTS);
+        let slot = keys::slot_of_key(from).filter(|slot| *slot < SLOTS);
         let slot = slot.ok_or_else(invalid_position)?;
         let (group_id, namespace_id) = (self.router.owner_of(slot)?, namespace_id.to_owned());
         let request = AuditVisibility { group_id, slot: slot.into(), namespace_id, rebuild, from: from.clone() };

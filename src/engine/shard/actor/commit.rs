@@ -100,7 +100,9 @@ impl Actor {
         None
     }
 
-    fn perform(&mut self, Effects { actions, touched, delivered, due_changes, calls, metrics, runs }: Effects) {
+    fn perform(&mut self, effects: Effects) {
+        let Effects { actions, touched, delivered, due_changes, calls, closed, metrics, runs } = effects;
+        self.sweeper.count_closed(closed);
         metrics.publish();
         self.ctx.statistics.record_runs(runs);
         self.due_runs.applied(due_changes);

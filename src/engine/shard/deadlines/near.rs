@@ -98,7 +98,21 @@ impl Near {
         std::mem::take(&mut self.evicted)
     }
 
-    fn mark_evicted(&mut self, row: Row) {
+    /// Returns whether rows have been evicted, and not been reloaded yet.
+    pub fn has_evicted(&self) -> bool {
+        self.evicted_due.is_some()
+    }
+
+    /// Moves a namespace's rows to a new set. Either set may have had any evicted row, so both must reload.
+    pub fn split_off(&mut self, namespace_id: &str) -> Self {
+        let rows: BTreeSet<Row> = self.rows.extract_if(.., |row| row.1.namespace_id() == namespace_id).collect();
+        let bytes = rows.iter().map(row_bytes).sum();
+        self.bytes -= bytes;
+        Self { rows, bytes, evicted: self.evicted.clone(), evictions: 0, ..*self }
+    }
+
+    /// Records that the row's slot must be read again, from that row on.
+    pub fn mark_evicted(&mut self, row: Row) {
         self.evicted_due = Some(self.evicted_due.map_or(row.0, |due| due.min(row.0)));
         let slot = row.1.slot();
         if self.evicted.get(&slot).is_none_or(|first| row < *first) {

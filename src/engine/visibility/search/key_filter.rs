@@ -30,8 +30,9 @@ pub(super) struct KeyFilter<'a> {
     /// Set when the filter cannot match schedules or standalone activities, whose index rows are marked (see
     /// [`index::mark`]).
     skips_marked: bool,
-    /// What reading records would have cost for the undecided runs of this slot, and had at the last intersection.
+    /// The cost of reading the records of this slot's undecided runs.
     undecided_cost: u64,
+    /// That cost at the last intersection.
     tried_at: u64,
 }
 

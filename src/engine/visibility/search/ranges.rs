@@ -70,7 +70,7 @@ pub(super) enum Lead {
     RunId,
 }
 
-/// What a row tells about the position of its run.
+/// The position of a run in the order, as far as its row shows it.
 pub(super) struct Place {
     /// The sort key, or a start of it that may be empty.
     pub key: Vec<u8>,

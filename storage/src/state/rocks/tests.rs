@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, WaitForCompactOptions};
+use rocksdb::WaitForCompactOptions;
 use tempfile::TempDir;
 
 use super::*;
+use crate::state::Op;
 use crate::state::conformance::{self, Subject};
 use crate::state::keys::{EntityRow, Key, RunRow};
-use crate::state::{BatchBuilder, Op};
 use crate::vfs::RealVfs;
 use crate::vfs::corruption::{CorruptionKind, Image};
 

@@ -4,7 +4,7 @@
 //! files together therefore reduces write amplification. However, a visibility query has to seek in every level-0
 //! file. The throttle lets files accumulate under heavy load and has them compacted a few seconds after it ends.
 //!
-//! RocksDB stops all writes while level 0 has too many files. The files of a snapshot usually go there, and compacting
+//! RocksDB stops all writes while level 0 has too many files. The files of a snapshot may go there, and compacting
 //! them can take minutes, so the throttle raises that limit by their number until they are gone.
 //!
 //! The throttle also measures the *pressure*, which lets the node slow new work before RocksDB slows all writes.

@@ -55,6 +55,11 @@ impl RocksOptions {
         (jobs - (jobs / 4).max(1)).into()
     }
 
+    /// Returns the target size of the level below level 0.
+    pub(super) fn level_base_bytes(&self) -> u64 {
+        (self.memtable_bytes as u64 * 4).clamp(16 << 20, LEVEL_BASE_BYTES_MAX)
+    }
+
     /// Returns the size at which a write buffer is drained. At the maximum, it holds about 1,000 short workflows.
     pub(super) fn buffer_bytes(&self) -> usize {
         (self.memtable_bytes / 10).min(4 << 20)
@@ -137,7 +142,7 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Res
     tuned.set_max_background_jobs(options.background_jobs.max(2));
     tuned.set_bytes_per_sync(1 << 20);
     tuned.set_target_file_size_base((options.memtable_bytes as u64 / 2).clamp(1 << 20, FILE_BYTES_MAX));
-    tuned.set_max_bytes_for_level_base((options.memtable_bytes as u64 * 4).clamp(16 << 20, LEVEL_BASE_BYTES_MAX));
+    tuned.set_max_bytes_for_level_base(options.level_base_bytes());
 
     tuned.set_compression_type(DBCompressionType::Lz4);
     tuned.set_bottommost_compression_type(DBCompressionType::Zstd);

@@ -253,7 +253,7 @@ impl Actor {
                         self.pending.delivered(id.clone(), *sequence, target);
                     }
                 }
-                Row::Visibility { now: Some(now), .. } if now.close_time.is_some() => self.sweeper.count_closed(1),
+                Row::Visibility { now: Some(now), .. } => self.pending.record_written(now),
                 Row::Call { key, is_due: true } => {
                     let destination = Destination::new(&id.namespace_id, &key.destination);
                     self.pending.call_added(NewCall { destination, slot, due: key.due });

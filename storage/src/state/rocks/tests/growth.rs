@@ -52,6 +52,34 @@ fn a_cursor_does_not_pass_the_deleted_rows_beyond_a_scan() {
     assert!(read < u64::from(6 * ROWS), "{read}");
 }
 
+/// Level 0 is compacted as a whole, so a snapshot in it would cause a compaction as large as a shard.
+#[test]
+fn a_large_snapshot_between_two_shards_bypasses_level_0() {
+    let (mut source, target) = (DiskSubject::new(), DiskSubject::new());
+    let fill = |subject: &DiskSubject, slots: &[u16], numbers: std::ops::Range<u32>| {
+        let mut rows = BatchBuilder::new();
+        for (slot, number) in slots.iter().flat_map(|slot| numbers.clone().map(move |number| (*slot, number))) {
+            rows.put(&Key::history("run", number.into()).encode(slot), &noise(number, 2 << 10));
+        }
+        subject.store().write(&[rows.finish().expect("a small batch")]).expect("written");
+        subject.store().flush().expect("flushed");
+    };
+    fill(&source, &[2], 0..9_000);
+    fill(&target, &[1, 3], 0..6_000);
+    target.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
+    for flush in 0..9 {
+        fill(&target, &[1, 3], flush..flush + 1);
+    }
+    settled_disk_usage(&target);
+
+    let (range, directory) = (keys::one_slot(2), source.scratch().expect("on disk"));
+    let files = source.store().view().export(std::slice::from_ref(&range), &directory).expect("exported");
+    target.store().prepare_ingest(&range, files.iter().map(|file| file.bytes).sum()).expect("prepared");
+    target.rocks().db.set_options(&[("disable_auto_compactions", "true")]).expect("a known option");
+    target.store().ingest(&files, &Batch::default()).expect("ingested");
+    assert_eq!(activity(&target).level0_files, 0, "of {}", files.len());
+}
+
 #[test]
 fn compactions_do_not_copy_live_payloads() {
     let subject = DiskSubject::new();

@@ -1,0 +1,262 @@
+"""Builds a store with a month of runs, and measures it. Linux only. The steps change the store."""
+
+import argparse
+import contextlib
+import datetime
+import json
+import shutil
+import tempfile
+import time
+from pathlib import Path
+
+from temporalio.api.operatorservice.v1 import DeleteNamespaceRequest
+
+from harness import RpcError, eventually
+from store import DAY, LONG_TIMEOUT, AgedCluster, build, directory_bytes, wait
+
+GB = 1e9
+# The capacity guide's rate, in workflows per second.
+RATE = 100
+
+
+class Benchmark:
+    """Each public method is a step, and prints its results."""
+
+    STEPS = ("searches", "verify", "load", "restart", "deletion", "backup", "join", "absence")
+
+    def __init__(self, cluster, options):
+        self.cluster, self.options = cluster, options
+        filled = json.loads((cluster.directory / "filled.json").read_text())
+        self.runs, self.filled = filled["runs"], filled["time"]
+
+    def searches(self):
+        """The first page of everyday lists, and counts. Each runs twice, and the first time finds a cold cache."""
+        lists, counts = everyday_searches(self.filled, self.runs)
+        for method, queries in [("ListWorkflowExecutions", lists), ("CountWorkflowExecutions", counts)]:
+            for query in queries:
+                request = {"pageSize": 50} if queries is lists else {}
+                results = [self._search(method, query, request) for _ in range(2)]
+                print(f"{method.removesuffix('WorkflowExecutions')} `{query}`: {'; then '.join(results)}")
+
+    def verify(self):
+        """`visibility verify`."""
+        with self._measured("visibility verify"):
+            report = json.loads(self._cli("visibility", "verify", "--output=json"))
+        print(f"it checked {report['checked']:,} runs, and found no fault")
+
+    def load(self):
+        """A steady load on this store and on an empty one, and then while retention purges as many runs."""
+        count = self.options.workflows
+        with tempfile.TemporaryDirectory() as directory, AgedCluster(directory, self.options.memory) as empty:
+            for _ in range(self.options.pairs):
+                for name, cluster in [("empty", empty), ("aged", self.cluster)]:
+                    print(f"{name} store: {describe(run_workflows(cluster, count))}")
+        expired = f"CloseTime < '{timestamp(until := self.filled - 30 * DAY * max(1 - count / self.runs, 0.1))}'"
+        runs = self.cluster.count(expired)
+        with self._measured(f"{count:,} workflows, and the purge of {runs:,} runs"):
+            self.cluster.set_retention(time.time() - until)
+            print(f"with retention: {describe(run_workflows(self.cluster, count))}")
+            wait(lambda: self.cluster.count(expired) == 0, "the purge")
+        with self._measured(f"{self.options.idle} idle seconds"):
+            time.sleep(self.options.idle)
+
+    def restart(self):
+        """The time from a start after `kill -9` until the node is ready."""
+        before, began = self.cluster.count("ExecutionStatus = 'Running'"), time.monotonic()
+        self.cluster.kill(1)
+        self.cluster.start_all()
+        assert self.cluster.count("ExecutionStatus = 'Running'") == before
+        print(f"ready {time.monotonic() - began:.1f} s after a kill, with {before:,} open runs")
+        with self._measured("the scrub after a start"):
+            self.cluster.wait_for_scrub()
+
+    def deletion(self):
+        """Deletes the namespace that has a hundredth of the runs."""
+        runs = self.cluster.count(namespace="small")
+        namespace_id = self.cluster.rpc("DescribeNamespace", namespace="small")["namespaceInfo"]["id"]
+
+        def is_gone():
+            try:
+                self.cluster.rpc("DescribeNamespace", id=namespace_id)
+            except RpcError as error:
+                return "not found" in str(error)
+
+        with self._measured(f"deleting a namespace of {runs:,} runs"):
+            self.cluster.operator("delete_namespace", DeleteNamespaceRequest(namespace="small"))
+            wait(is_gone, "the deletion")
+
+    def backup(self):
+        """A full backup into a directory."""
+        backups = self.cluster.directory / "backups"
+        with self._measured("a full backup"):
+            self._cli("backup", "run", "--to", backups.as_uri())
+        print(f"it has {directory_bytes(backups) / GB:.2f} GB")
+        shutil.rmtree(backups)
+
+    def join(self):
+        """Adds two nodes, one after the other. Each gets a copy of the store, in the same directory."""
+        for n in (2, 3):
+            cpu, sent = self.cluster.cpu_seconds(), self.cluster.metric("raft_snapshot_sent_bytes")
+            with self._measured(f"the join of node {n}"):
+                self.cluster.join(n)
+                wait(lambda n=n: all(n in group["voters"] + group["learners"] for group in self._groups()), "the join")
+                wait(self._is_settled, "a healthy cluster")
+            cpu, sent = self.cluster.cpu_seconds() - cpu, self.cluster.metric("raft_snapshot_sent_bytes") - sent
+            print(f"node 1 sent {sent / GB:.2f} GB, for {cpu / max(sent, 1) * GB:.0f} CPU-s per GB")
+
+    def absence(self):
+        """Stops node 3 while the workflows of its absence run, as fast as they can. Needs the step `join` before."""
+        count = RATE * self.options.absence
+        self.cluster.stop(3)
+        began = time.monotonic()
+        print(f"without node 3: {describe(run_workflows(self.cluster, count))}")
+        away, began = time.monotonic() - began, time.monotonic()
+        self.cluster.start(3)
+        wait(self.cluster.serves, "node 3")
+        snapshots = self.cluster.metric("raft_snapshots_installed", 3)
+        print(f"node 3 missed {count:,} workflows in {away:.0f} s, and was ready in {time.monotonic() - began:.0f} s")
+        print(f"it installed {snapshots:.0f} snapshots")
+
+    def _search(self, method, query, request):
+        began, cpu = time.monotonic(), self.cluster.cpu_seconds()
+        try:
+            response = self.cluster.rpc(method, namespace="default", query=query, **request)
+            found = f"{int(response.get('count', len(response.get('executions', [])))):,} runs"
+        except RpcError as error:
+            found = f"failed ({error})"
+        return f"{found} in {time.monotonic() - began:.2f} s, {self.cluster.cpu_seconds() - cpu:.2f} CPU-s"
+
+    def _cli(self, *arguments):
+        return self.cluster.cli(*arguments, timeout=LONG_TIMEOUT)
+
+    def _groups(self):
+        return self.cluster.status()["groups"]
+
+    def _is_settled(self):
+        status = self.cluster.serves()
+        return not status["moves"] and not status["splits"]
+
+    @contextlib.contextmanager
+    def _measured(self, what):
+        """Prints the time of a block, and its cost on node 1."""
+
+        def totals():
+            return time.monotonic(), self.cluster.cpu_seconds(), self.cluster.process_figure("io", "write_bytes")
+
+        before = totals()
+        yield
+        seconds, cpu, written = (now - then for now, then in zip(totals(), before, strict=True))
+        peak = self.cluster.process_figure("status", "VmHWM") >> 10
+        print(f"{what}: {seconds:.1f} s, {cpu:.1f} CPU-s, {written / GB:.2f} GB written; peak memory {peak} MiB")
+
+
+def everyday_searches(now, runs):
+    """Returns the queries of lists and of counts, for a store that was filled with `runs` runs at `now`."""
+    month_ago, day_ago = now - 30 * DAY, timestamp(now - DAY)
+    # These ranges have about 50 runs in a store of any size.
+    middle, few = month_ago + 15 * DAY, 50 * 30 * DAY / runs
+    selective = [
+        "TaskQueue = 'reports'",
+        "Customer = 'c-17'",
+        "WorkflowId = 'order-1'",
+        f"StartTime BETWEEN '{timestamp(middle)}' AND '{timestamp(middle + few)}'",
+        f"CloseTime BETWEEN '{timestamp(middle)}' AND '{timestamp(middle + few)}'",
+        "BristleconeStuck IS NOT NULL",
+    ]
+    broad = [
+        "",
+        "Region = 'eu'",
+        f"StartTime > '{day_ago}'",
+        "ParentWorkflowId IS NULL",
+        "ExecutionStatus != 'Completed' AND ExecutionStatus != 'Running'",
+        f"ExecutionStatus = 'Running' AND StartTime < '{day_ago}'",
+        "WorkflowType = 'Refund' AND ExecutionStatus = 'Failed'",
+        f"ExecutionStatus = 'Completed' AND StartTime < '{timestamp(middle)}'",
+    ]
+    columns = ["CloseTime DESC", "StartTime", "WorkflowId", "WorkflowType", "ExecutionDuration DESC", "Amount DESC"]
+    orders = [f"ORDER BY {column}" for column in columns]
+    return selective + broad + orders, ["GROUP BY ExecutionStatus", "GROUP BY BristleconeStuck", *selective, *broad]
+
+
+def run_workflows(cluster, count, scenario="activity", *flags):
+    """Runs `bristlecone bench` against all nodes that are up, and returns its report."""
+    addresses = ",".join(cluster.address(n) for n in cluster.processes)
+    flags = [*flags, *(f"--server-pid={process.pid}" for process in cluster.processes.values())]
+    arguments = [f"--count={count}", "--warmup=0", "--concurrency=64", "--pollers=64", f"--address={addresses}"]
+    return json.loads(cluster.cli("bench", scenario, *arguments, *flags, "--quiet", "-o=json", timeout=LONG_TIMEOUT))
+
+
+def describe(report):
+    return (
+        f"{report['workflows_per_second']:.0f} workflows/s, {report['cpu_ms_each']:.2f} CPU-ms each, "
+        f"slowest start {report['start']['max']:.0f} ms, {report['repeated_calls']} repeated calls"
+    )
+
+
+def timestamp(seconds):
+    return datetime.datetime.fromtimestamp(seconds, datetime.UTC).isoformat()
+
+
+def build_store(options):
+    began = time.monotonic()
+    size = build(options.directory, options.runs).store_bytes()
+    print(f"built {options.runs:,} runs in {time.monotonic() - began:.0f} s: {size / GB:.2f} GB")
+    print(f"to serve them: bristlecone start --data-dir {Path(options.directory) / 'n1'}")
+
+
+def run_steps(options):
+    if unknown := set(options.steps) - set(Benchmark.STEPS):
+        raise SystemExit(f"unknown steps: {', '.join(unknown)}")
+    if not (Path(options.directory) / "filled.json").exists():
+        raise SystemExit(f"{options.directory} has no complete store; run the command `build` first")
+    with AgedCluster(options.directory, options.memory) as cluster:
+        cluster.wait_for_scrub()
+        benchmark = Benchmark(cluster, options)
+        for step in options.steps or Benchmark.STEPS:
+            print(f"\n== {step}")
+            getattr(benchmark, step)()
+
+
+def store_payloads(options):
+    with tempfile.TemporaryDirectory() as directory, AgedCluster(directory, options.memory) as cluster:
+        for step in range(1, 21):
+            # Each workflow stores its input and its result.
+            report = run_workflows(cluster, round(options.gib / 20 * 32_768), "noop", "--payload=16384")
+            print(f"{options.gib / 20 * step:.1f} GiB: {describe(report)}")
+        eventually(lambda: cluster.metric("storage_disk_bytes"), "a sample of the metrics")
+        written, stored = cluster.process_figure("io", "write_bytes"), cluster.store_bytes()
+        print(f"stored {stored / GB:.1f} GB, and wrote {written / max(stored, 1):.2f} bytes for each, with the log")
+        for name in ("shard_closed_count", "storage_write_stall_seconds_total", "storage_starts_slowed"):
+            print(f"{name}: {cluster.metric(name):.0f}")
+
+
+def parse(arguments=None):
+    parser = argparse.ArgumentParser(prog="scripts/aged-store", description=__doc__)
+    commands = parser.add_subparsers(required=True)
+    building = commands.add_parser("build", help="create a cluster of one node, and fill its store")
+    building.add_argument("directory", help="an empty directory, which needs about 1.2 kB for each run")
+    building.add_argument("--runs", type=int, default=20_000_000, help="default: %(default)s")
+    building.set_defaults(run=build_store)
+
+    steps = "\n".join(f"  {step:9} {getattr(Benchmark, step).__doc__}" for step in Benchmark.STEPS)
+    layout = {"epilog": f"steps:\n{steps}", "formatter_class": argparse.RawDescriptionHelpFormatter}
+    bench = commands.add_parser("bench", help="measure a store that `build` has made", **layout)
+    bench.add_argument("directory")
+    bench.add_argument("steps", nargs="*", help="default: all")
+    bench.add_argument("--workflows", type=int, default=50_000, help="the size of each load (default: %(default)s)")
+    bench.add_argument("--pairs", type=int, default=2, help="loads on each store (default: %(default)s)")
+    bench.add_argument("--idle", type=int, default=30, help="idle seconds after the load (default: %(default)s)")
+    bench.add_argument("--absence", type=int, default=3_600, help=f"seconds of {RATE} workflows (default: %(default)s)")
+    bench.set_defaults(run=run_steps)
+
+    payloads = commands.add_parser("payloads", help="fill a temporary node with payloads of 16 KiB, at full speed")
+    payloads.add_argument("--gib", type=float, default=20, help="default: %(default)s")
+    payloads.set_defaults(run=store_payloads)
+    for command in (bench, payloads):
+        command.add_argument("--memory", default="1GiB", help="the limit of each node (default: %(default)s)")
+    return parser.parse_args(arguments)
+
+
+if __name__ == "__main__":
+    parsed = parse()
+    parsed.run(parsed)
