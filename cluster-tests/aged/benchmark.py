@@ -20,7 +20,7 @@ RATE = 100
 
 
 class Benchmark:
-    """Each public method is a step, and prints its results."""
+    """Each of the `STEPS` is a method, which prints its results."""
 
     STEPS = ("searches", "verify", "load", "restart", "deletion", "backup", "join", "absence")
 
@@ -28,6 +28,16 @@ class Benchmark:
         self.cluster, self.options = cluster, options
         filled = json.loads((cluster.directory / "filled.json").read_text())
         self.runs, self.filled = filled["runs"], filled["time"]
+
+    def problem_with(self, step):
+        """Returns why the store is not in the state that a step needs, or None."""
+        has_joined = len(self.cluster.ports) > 1
+        names = [it["namespaceInfo"]["name"] for it in self.cluster.rpc("ListNamespaces")["namespaces"]]
+        if step == "deletion" and "small" not in names:
+            return "it has run on this store already"
+        if (step == "absence") != has_joined and step in ("absence", "join"):
+            return "it has run on this store already" if has_joined else "run the step join first"
+        return None
 
     def searches(self):
         """The first page of everyday lists, and counts. Each runs twice, and the first time finds a cold cache."""
@@ -94,7 +104,7 @@ class Benchmark:
         shutil.rmtree(backups)
 
     def join(self):
-        """Adds two nodes, one after the other. Each gets a copy of the store, in the same directory."""
+        """Adds two nodes, one after the other. Their copies of the store go into the same directory."""
         for n in (2, 3):
             cpu, sent = self.cluster.cpu_seconds(), self.cluster.metric("raft_snapshot_sent_bytes")
             with self._measured(f"the join of node {n}"):
@@ -157,6 +167,7 @@ def everyday_searches(now, runs):
     middle, few = month_ago + 15 * DAY, 50 * 30 * DAY / runs
     selective = [
         "TaskQueue = 'reports'",
+        "TaskQueue != 'main' AND TaskQueue != 'payments'",
         "Customer = 'c-17'",
         "WorkflowId = 'order-1'",
         f"StartTime BETWEEN '{timestamp(middle)}' AND '{timestamp(middle + few)}'",
@@ -213,6 +224,8 @@ def run_steps(options):
         cluster.wait_for_scrub()
         benchmark = Benchmark(cluster, options)
         for step in options.steps or Benchmark.STEPS:
+            if problem := benchmark.problem_with(step):
+                raise SystemExit(f"cannot run the step {step}: {problem}")
             print(f"\n== {step}")
             getattr(benchmark, step)()
 
@@ -234,12 +247,13 @@ def parse(arguments=None):
     parser = argparse.ArgumentParser(prog="scripts/aged-store", description=__doc__)
     commands = parser.add_subparsers(required=True)
     building = commands.add_parser("build", help="create a cluster of one node, and fill its store")
-    building.add_argument("directory", help="an empty directory, which needs about 1.2 kB for each run")
+    building.add_argument("directory", help="an empty directory, which needs 200 MB, and 1.2 kB for each run")
     building.add_argument("--runs", type=int, default=20_000_000, help="default: %(default)s")
     building.set_defaults(run=build_store)
 
+    changes = "The steps load, deletion and join change the store for good. Name the steps before any option."
     steps = "\n".join(f"  {step:9} {getattr(Benchmark, step).__doc__}" for step in Benchmark.STEPS)
-    layout = {"epilog": f"steps:\n{steps}", "formatter_class": argparse.RawDescriptionHelpFormatter}
+    layout = {"epilog": f"steps:\n{steps}\n\n{changes}", "formatter_class": argparse.RawDescriptionHelpFormatter}
     bench = commands.add_parser("bench", help="measure a store that `build` has made", **layout)
     bench.add_argument("directory")
     bench.add_argument("steps", nargs="*", help="default: all")

@@ -93,8 +93,8 @@ class AgedCluster(Cluster):
 
 def build(directory, runs):
     """Creates a cluster of one node in an empty directory, and fills its store."""
-    if Path(directory).exists() and any(Path(directory).iterdir()):
-        raise SystemExit(f"{directory} is not empty")
+    if (path := Path(directory)).exists() and (not path.is_dir() or any(path.iterdir())):
+        raise SystemExit(f"{directory} is not an empty directory")
     with AgedCluster(directory) as cluster:
         cluster.create("RegisterNamespace", namespace="small", workflowExecutionRetentionPeriod=f"{90 * DAY}s")
         cluster.set_retention(90 * DAY)

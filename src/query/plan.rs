@@ -11,7 +11,9 @@
 //! | any other | by value, word (for Text), range or presence |
 //!
 //! An AND yields the plans of all its operands, the most promising first. An OR yields one plan, the union of the first
-//! plan of each operand. A NOT yields one only if it rules out a status.
+//! plan of each operand. A NOT yields one only if it rules out a status, or values of an attribute that every match has.
+
+use std::collections::BTreeSet;
 
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 
@@ -25,6 +27,8 @@ use super::value::Value;
 ///
 /// Version 1 adds the attributes in `index_version_of`, the status Paused, and [`Probe::Several`].
 pub const INDEX_VERSION: u32 = 1;
+/// The most values that a plan skips. Each costs a seek in every slot.
+const EXCLUDED_VALUES_MAX: usize = 16;
 
 /// One range of visibility rows to scan.
 #[derive(Debug, Clone, PartialEq)]
@@ -60,6 +64,7 @@ impl Access {
                 "ExecutionStatus" => 5,
                 _ => 2,
             },
+            Self::Index { probe: Probe::Except(_), .. } => 6,
             Self::Index { .. } => 4,
             Self::Runs | Self::Closed(_) | Self::Started(..) => 5,
         }
@@ -84,6 +89,8 @@ pub enum Probe {
     StartsWith(String),
     /// An inclusive range of values of one type. A bound of `None` leaves that side open.
     Between(Kind, Option<Value>, Option<Value>),
+    /// All keywords but these, which are sorted.
+    Except(Vec<String>),
     /// Any value.
     Present,
     /// The runs that have several values, although the attribute's type is not a list.
@@ -127,6 +134,8 @@ impl Planner {
                 let mut plans: Vec<_> = others.flat_map(|part| self.plans(part)).collect();
                 let by_status = self.by_status(condition).filter(|plan| !plans.contains(plan));
                 plans.extend(by_status);
+                plans.extend(self.by_exclusion(all, "WorkflowType"));
+                plans.extend(self.by_exclusion(all, "TaskQueue").filter(|_| condition.excludes_divisions()));
                 plans.sort_by_cached_key(|plan| plan.iter().map(Access::breadth).max());
                 plans
             }
@@ -141,7 +150,10 @@ impl Planner {
             Condition::Test(attribute, check) if attribute.name != "ExecutionStatus" => {
                 self.test(attribute, check).into_iter().collect()
             }
-            Condition::Not(_) | Condition::Test(..) => self.by_status(condition).into_iter().collect(),
+            Condition::Not(_) | Condition::Test(..) => {
+                let by_type = self.by_exclusion(std::slice::from_ref(condition), "WorkflowType");
+                self.by_status(condition).into_iter().chain(by_type).collect()
+            }
         }
     }
 
@@ -193,6 +205,18 @@ impl Planner {
             plan.extend(closed.into_iter().map(of_status));
         }
         (plan != Access::ALL).then_some(plan)
+    }
+
+    /// Returns the plan that scans the values of `name` which none of `all` rules out. Every match must have a value.
+    fn by_exclusion(&self, all: &[Condition], name: &str) -> Option<Vec<Access>> {
+        let excluded = |part: &Condition| {
+            let Condition::Not(inner) = part else { return None };
+            let Condition::Test(attribute, check) = &**inner else { return None };
+            texts(check).filter(|_| attribute.name == name)
+        };
+        let values: BTreeSet<String> = all.iter().filter_map(excluded).flatten().take(EXCLUDED_VALUES_MAX).collect();
+        let is_usable = !values.is_empty() && index_version_of(name)? <= self.index_version;
+        is_usable.then(|| vec![Access::Index { name: name.to_owned(), probe: Probe::Except(Vec::from_iter(values)) }])
     }
 
     fn test(&self, attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {

@@ -22,6 +22,12 @@ use run::Month;
 
 /// A slot's rows are loaded in batches of about this size.
 const BATCH_BYTES: usize = 8 << 20;
+/// The number of runs whose rows are sorted together before they are merged with the others of their slot.
+const SORTED_RUNS: usize = 256;
+
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -45,8 +51,14 @@ fn main() -> anyhow::Result<()> {
         loop {
             let slot = next.fetch_add(1, Ordering::Relaxed);
             let Some(numbers) = slots.get(slot) else { return anyhow::Ok(()) };
-            let changes: Vec<Batch> = numbers.iter().map(|number| month.run(*number)).collect::<Result<_, _>>()?;
-            store.load(&final_rows(&changes)?, &directory.join(format!("slot-{slot}.sst")))?;
+            // Sorting in stages keeps the rows in the CPU's cache.
+            let mut sorted = Vec::new();
+            for numbers in numbers.chunks(SORTED_RUNS) {
+                let changes: Vec<Batch> = numbers.iter().map(|number| month.run(*number)).collect::<Result<_, _>>()?;
+                sorted.extend(final_rows(&changes, BatchBuilder::add)?);
+            }
+            let rows = final_rows(&sorted, |rows, key, sum| rows.put(key, &sum.to_le_bytes()))?;
+            store.load(&rows, &directory.join(format!("slot-{slot}.sst")))?;
             if (slot + 1).is_multiple_of(64) {
                 eprintln!("filled {} of {SLOTS} slots", slot + 1);
             }
@@ -68,8 +80,8 @@ fn has_workflows(store: &RocksStore) -> anyhow::Result<bool> {
     Ok(has_rows)
 }
 
-/// Returns the rows that `changes` leave in an empty store, as puts in ascending order.
-fn final_rows(changes: &[Batch]) -> anyhow::Result<Vec<Batch>> {
+/// Returns the rows that `changes` leave in an empty store, in ascending order. `write_counter` gets each sum.
+fn final_rows(changes: &[Batch], write_counter: fn(&mut BatchBuilder, &[u8], i64)) -> anyhow::Result<Vec<Batch>> {
     let mut ops = Vec::new();
     for op in changes.iter().flatten() {
         match op {
@@ -86,7 +98,7 @@ fn final_rows(changes: &[Batch]) -> anyhow::Result<Vec<Batch>> {
         let added = |(_, op): &(_, Op<'_>)| if let Op::Add { amount, .. } = op { *amount } else { 0 };
         match of_row.last() {
             Some((key, Op::Put { value, .. })) => rows.put(key, value),
-            Some((key, Op::Add { .. })) => rows.put(key, &of_row.iter().map(added).sum::<i64>().to_le_bytes()),
+            Some((key, Op::Add { .. })) => write_counter(&mut rows, key, of_row.iter().map(added).sum()),
             Some((_, Op::Delete { .. } | Op::SingleDelete { .. } | Op::DeleteRange { .. })) | None => {}
         }
         if rows.bytes_len() >= BATCH_BYTES {

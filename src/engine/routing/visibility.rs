@@ -34,8 +34,8 @@ use super::{LocalStore, Result, Router};
 use crate::metadata::slots;
 use crate::visibility::{add_to_group, page_bytes, rows_in_page};
 
-/// The cost of a range in a list's first round, in index rows. All slots together then take under a CPU second.
-const FIRST_RANGE_COST: u64 = 2_048;
+/// The cost of a range in a list's first round, in index rows. All slots together then take about a CPU second.
+const FIRST_RANGE_COST: u64 = 1_024;
 /// A round that takes less than this is followed by one of twice the cost.
 const SHORT_ROUND: Duration = Duration::from_millis(500);
 /// Maximum bytes of query text in flight to shards. A large query is therefore sent to only a few shards at once.

@@ -25,7 +25,6 @@ mod floors;
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -42,7 +41,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecuti
 use bristlecone_query::{Value, index_value};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
-use bristlecone_storage::state::keys::{Attribute, Id, IndexValue, Key, OPEN, Slot};
+use bristlecone_storage::state::keys::{Attribute, IndexValue, Key, Slot};
 use bristlecone_storage::state::{Cursor, Direction, Error, KeyRange, Read, keys};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -159,11 +158,11 @@ struct Policy {
 struct Index {
     /// Tells it from the namespace's other indexes under the same policy.
     number: usize,
-    /// Its rows, without those below its floor.
+    /// The runs that closed from its floor on, and before `oldest_kept`.
     range: KeyRange,
-    /// The shortest retention of its runs.
-    retention: i64,
-    /// Whether some of its runs have a longer one.
+    /// The earliest close time that the shortest retention of its runs keeps.
+    oldest_kept: UnixNanos,
+    /// Whether some of its runs have a longer retention.
     is_mixed: bool,
 }
 
@@ -337,18 +336,15 @@ impl Policy {
     }
 
     /// Returns the indexes that have all expired runs. A sweep moves towards smaller keys, so the last comes first.
-    fn indexes(&self, at: &Position, floors: &Floors) -> Vec<Index> {
+    fn indexes(&self, at: &Position, floors: &Floors, now: UnixNanos) -> Vec<Index> {
         let limited = || self.retentions.into_iter().filter(|(_, retention)| *retention > 0);
         let Some(shortest) = limited().map(|(_, retention)| retention).min() else { return Vec::new() };
         let is_mixed = self.retentions.iter().any(|(_, retention)| *retention != shortest);
         let index = |number, attribute, value, retention, is_mixed| {
-            let mut range = keys::index_of(at.slot, &at.namespace_id, &attribute, &value);
-            if let Some(below) = floors.of(&at.namespace_id, self, number).checked_sub(1) {
-                let (namespace, close) = (Id::new(&at.namespace_id), Reverse(below));
-                let key = Key::Index { namespace, attribute, value, close, start: OPEN, run: Id::new("") };
-                range.end = key.encode(at.slot).into();
-            }
-            Index { number, range, retention, is_mixed }
+            let (floor, oldest_kept) = (floors.of(&at.namespace_id, self, number), now.saturating_sub(retention));
+            let last = oldest_kept.saturating_sub(1);
+            let range = keys::index_closed(at.slot, &at.namespace_id, &attribute, &value, floor, last);
+            Index { number, range, oldest_kept, is_mixed }
         };
         let mut indexes = vec![index(0, Attribute::RealCloseTime, IndexValue::Absent, shortest, is_mixed)];
         if is_mixed {
@@ -426,18 +422,18 @@ impl<'a> Page<'a> {
     fn read_namespace(&mut self, at: &Position, policy: Policy) -> Result<Option<Bytes>, Error> {
         // Even a policy without indexes must be noted, because it leaves this slot out.
         self.swept.floors.note(&at.namespace_id, policy, 0, UnixNanos::MAX);
-        for Index { number, mut range, retention, is_mixed } in policy.indexes(at, &self.skipped.floors) {
+        for Index { number, mut range, oldest_kept, is_mixed } in policy.indexes(at, &self.skipped.floors, self.now) {
+            self.swept.floors.note(&at.namespace_id, policy, number, oldest_kept);
             match &at.key {
                 Some(key) if *key <= range.start => continue,
                 Some(key) if range.contains(key) => range.end = key.clone(),
                 _ => {}
             }
-            let (oldest_kept, mut due_runs) = (self.now.saturating_sub(retention), 0);
+            let mut due_runs = 0;
             let kept_max = if is_mixed { PAGE_VISITS_MAX } else { 0 };
             let limit = self.weight_left.max(self.owed_left) + DUE_RUNS_MAX + kept_max;
-            let (runs, earliest) = closed_before(&mut *self.cursor, &range, oldest_kept, limit)?;
-            self.swept.floors.note(&at.namespace_id, policy, number, earliest);
-            for (key, run_id) in runs {
+            for (key, closed, run_id) in earliest_runs(&mut *self.cursor, &range, limit)? {
+                self.swept.floors.note(&at.namespace_id, policy, number, closed);
                 if is_mixed && !self.is_expired(at, &run_id, policy)? {
                     self.visits += 1;
                 } else if policy.archives
@@ -481,23 +477,19 @@ impl<'a> Page<'a> {
     }
 }
 
-/// Returns the index keys and ids of up to `limit` runs in `range` that closed before `time`, earliest first. Also
-/// returns the earliest close time of any run in `range`.
-fn closed_before(
+/// Returns the index key, close time and id of the first `limit` runs that closed in `range`.
+fn earliest_runs(
     cursor: &mut dyn Cursor,
     range: &KeyRange,
-    time: UnixNanos,
     limit: usize,
-) -> Result<(Vec<(Bytes, String)>, UnixNanos), Error> {
-    let (mut runs, mut earliest) = (Vec::new(), OPEN.0);
-    cursor.scan(range, Direction::Reverse, &mut |key, _| {
-        let Ok((_, Key::Index { close, run, .. })) = Key::parse(key) else { return ControlFlow::Break(()) };
-        earliest = earliest.min(close.0);
-        if close == OPEN || close.0 >= time || runs.len() >= limit {
-            return ControlFlow::Break(());
+) -> Result<Vec<(Bytes, UnixNanos, String)>, Error> {
+    let mut runs = Vec::new();
+    cursor.scan(range, Direction::Reverse, &mut |key, _| match Key::parse(key) {
+        Ok((_, Key::Index { close, run, .. })) if runs.len() < limit => {
+            runs.push((Bytes::copy_from_slice(key), close.0, run.to_string()));
+            ControlFlow::Continue(())
         }
-        runs.push((Bytes::copy_from_slice(key), run.to_string()));
-        ControlFlow::Continue(())
+        _ => ControlFlow::Break(()),
     })?;
-    Ok((runs, earliest))
+    Ok(runs)
 }

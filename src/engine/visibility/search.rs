@@ -132,6 +132,11 @@ impl ShardSearch {
         self.cost
     }
 
+    /// Returns the cost of all its slots, if the others cost as much as those that it has searched.
+    pub fn expected_cost(&self) -> u64 {
+        self.cost.saturating_mul(self.slots.len() as u64) / u64::from(self.next - self.slots.start).max(1)
+    }
+
     /// Gives up the slots from `end` on, which must not have been searched.
     pub fn end_at(&mut self, end: Slot) {
         self.slots.end = end.clamp(self.next, self.slots.end);

@@ -1,9 +1,9 @@
 //! Searches a shard that this node leads, without letting expensive searches delay cheap ones.
 //!
 //! # Contract
-//! A search begins with one slice, which suffices for any that an index serves. If it needs more, it is *slow*, and
-//! continues in slices of about 50 ms on at most half of the cores. Both kinds have their own queue, in which namespaces
-//! take turns. A search ends with its caller.
+//! A search runs in slices of about 50 ms, and one usually suffices if an index serves it. If its first slices show that
+//! it needs many, it is *slow*, and continues on at most half of the cores. Both kinds have their own queue, in which
+//! namespaces take turns. A search ends with its caller.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,9 +27,11 @@ use crate::routing::errors::unavailable;
 use crate::routing::fan_out::owned_slots;
 use crate::visibility::{Limit, SearchError, ShardSearch, Slice};
 
-/// The cost and time of a search's first slice. The cost is about 200 ms of CPU time, and the time allows for a cold
-/// disk. A slot that takes the slice to twice as much is abandoned, and the search starts over as a slow one.
-const FIRST_SLICE: (u64, Duration) = (600_000, Duration::from_secs(1));
+/// The cost and time of a slice of a search that is not slow. The time allows for a cold disk.
+const FIRST_SLICE: (u64, Duration) = (100_000, Duration::from_secs(1));
+/// A search of a shard that is going to cost more is slow. A slot that costs twice as much, or takes twice the time of a
+/// slice, is abandoned, and the search starts over as a slow one.
+const CHEAP_COST_MAX: u64 = 600_000;
 const SLOW_SLICE: (u64, Duration) = (150_000, Duration::from_millis(50));
 /// The memory of a waiting search besides its page and its filter.
 const WAITING_BYTES: usize = 32 << 10;
@@ -87,7 +89,7 @@ impl VisibilityClient {
             Ok(Ok(None)) => self.router.not_leader(group_id),
             Ok(Err(rejection)) => response::Kind::Failed(rejection),
             // A search that was only slowed by others, or by the disk, may succeed later.
-            Err(_) if cost >= FIRST_SLICE.0 => response::Kind::Failed(too_expensive(is_count)),
+            Err(_) if cost >= CHEAP_COST_MAX => response::Kind::Failed(too_expensive(is_count)),
             Err(_) => response::Kind::Failed(unavailable(&format!("shard {group_id} is busy with searches; retry"))),
         }
     }
@@ -125,8 +127,9 @@ impl VisibilityClient {
                 Err(SearchError::TooLong | SearchError::Canceled | SearchError::OverBudget) => None,
             };
             *cost = state.as_ref().map_or(*cost, |search| search.cost());
-            let was_slow = std::mem::replace(&mut is_slow, true);
-            metrics::counter!("visibility_slow_searches").increment(u64::from(!was_slow));
+            let is_cheap = state.as_ref().is_some_and(|search| search.expected_cost() <= CHEAP_COST_MAX);
+            let was_slow = is_slow;
+            is_slow |= !is_cheap || began.elapsed() >= FIRST_SLICE.1;
             if let Some((before, left)) = slots_before.zip(state.as_ref().map(|search| search.rest().len()))
                 && list.count_only
                 && forecast.after_slice(began.elapsed(), before - left, left) > 2 * (deadline - Instant::now())
@@ -139,11 +142,12 @@ impl VisibilityClient {
             match waiting {
                 // Without the memory to wait in, a slow search keeps its turn, and another one starts over.
                 Err(_) if was_slow => continue,
-                Err(_) => state = None,
+                Err(_) => (state, is_slow) = (None, true),
                 Ok(_) => {}
             }
+            metrics::counter!("visibility_slow_searches").increment(u64::from(is_slow && !was_slow));
             drop(permit);
-            permit = self.pools.slow.acquire(&list.namespace_id).await;
+            permit = self.pools.of(is_slow).acquire(&list.namespace_id).await;
         }
     }
 }
@@ -199,7 +203,7 @@ impl Forecast {
 
 fn slice(is_slow: bool, cancel: &CancelOnDrop) -> Slice {
     let (now, (cost, time)) = (Instant::now(), if is_slow { SLOW_SLICE } else { FIRST_SLICE });
-    let hard = (!is_slow).then(|| Limit { cost: 2 * cost, until: now + 2 * time });
+    let hard = (!is_slow).then(|| Limit { cost: 2 * CHEAP_COST_MAX, until: now + 2 * time });
     Slice { soft: Limit { cost, until: now + time }, hard, is_canceled: Arc::clone(&cancel.0) }
 }
 

@@ -87,7 +87,7 @@ impl Lanes {
             *counts.entry(entity.namespace_id()).or_default() += 1;
         }
         // With fewer, the rows are late for another reason, or belong to too many namespaces.
-        let count_min = self.shared.rows().len().min(WAKES_MAX) / 4;
+        let count_min = self.shared.rows().len().min(WAKES_MAX) / (NAMESPACES_MAX + 1);
         if let Some((busiest, _)) = counts.into_iter().filter(|it| it.1 >= count_min).max_by_key(|it| it.1) {
             let busiest = busiest.to_owned();
             self.own.push(self.shared.split_off(&busiest));

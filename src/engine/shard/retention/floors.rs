@@ -4,6 +4,8 @@
 //! The *floor* of a namespace's index is a time before which none of its runs in the shard has closed. A sweep that has
 //! read the index in every slot finds the next floor. A run that is written meanwhile lowers all floors to its close
 //! time. The floors are dropped from time to time, because a rebuild of the index may add rows below them.
+//!
+//! An expired run that cannot be purged holds its floor down. Sweeps then pass the later tombstones until a compaction.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +45,7 @@ impl Floors {
         known.and_then(|(_, times)| times.get(index).copied()).unwrap_or(UnixNanos::MIN)
     }
 
-    /// Records that the earliest run of an index in one slot closed at `time`.
+    /// Records that an index may have runs that closed at `time`.
     pub fn note(&mut self, namespace_id: &str, policy: Policy, index: usize, time: UnixNanos) {
         let times = std::array::from_fn(|at| if at == index { time } else { UnixNanos::MAX });
         self.merge(namespace_id, policy, times);

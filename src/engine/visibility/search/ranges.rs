@@ -275,6 +275,13 @@ impl<'a> Ranges<'a> {
                 KeyRange::new(word(first).start, word(&format!("{last}{}", char::MAX)).end)
             }
             Probe::StartsWith(start) => keys::index_starting(slot, namespace_id, attribute, start),
+            Probe::Except(values) => {
+                let KeyRange { mut start, end } = keys::index(slot, namespace_id, attribute);
+                let skipped = values.iter().map(|value| of(&IndexValue::Keyword { value: Text::from(value) }));
+                let gaps = skipped.chain([KeyRange::new(end.clone(), end)]);
+                let gap = |skipped: KeyRange| KeyRange::new(std::mem::replace(&mut start, skipped.end), skipped.start);
+                return gaps.map(gap).map(|range| self.across_values(range)).collect();
+            }
             Probe::Present => keys::index(slot, namespace_id, attribute),
             Probe::Between(kind, from, to) => {
                 let all = all_of_kind(slot, namespace_id, attribute, *kind);
@@ -283,11 +290,15 @@ impl<'a> Ranges<'a> {
                 KeyRange::new(start.clone(), end.max(start))
             }
         };
+        if self.is_in_order { self.by_value(range, of).into_iter().collect() } else { vec![self.across_values(range)] }
+    }
+
+    /// Scans a range of values of another attribute than that of the order.
+    fn across_values(&self, range: KeyRange) -> Rows {
         match self.lead_of_value(None) {
-            _ if self.is_in_order => self.by_value(range, of).into_iter().collect(),
             // The row's position is known, but says nothing about the next row.
-            lead @ (Lead::Fixed(_) | Lead::Start | Lead::Close) => vec![Rows { range, walk: Walk::Unsorted, lead }],
-            _ => vec![Rows::unsorted(range)],
+            lead @ (Lead::Fixed(_) | Lead::Start | Lead::Close) => Rows { range, walk: Walk::Unsorted, lead },
+            Lead::Unknown | Lead::Value | Lead::RunId => Rows::unsorted(range),
         }
     }
 

@@ -18,6 +18,10 @@ const PURGE_FILE_PERCENT: u64 = 80;
 /// The store is compacted once a purge has deleted this percentage of its rows, or the second if the purge has ended.
 const PURGED_PERCENT: u64 = 25;
 const ENDED_PURGE_PERCENT: u64 = 2;
+/// A purge whose tombstones grow by less than this share has ended, although runs keep expiring.
+const TRICKLE_DIVISOR: u64 = 500;
+/// The stored size of a row, for when RocksDB knows the entries of no file.
+const USUAL_ENTRY_BYTES: u64 = 45;
 
 /// The sizes of a store, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -78,12 +82,14 @@ pub(super) fn purged(tables: impl Iterator<Item = Table>) -> (u64, u64) {
         known_bytes += if table.entries > 0 { table.bytes } else { 0 };
         known_entries += table.entries;
     }
-    let entries = match u128::from(known_entries).saturating_mul(bytes.into()).checked_div(known_bytes.into()) {
-        Some(entries) => entries,
-        None if bytes == 0 => 0,
-        None => u128::MAX,
-    };
+    let entries = (u128::from(known_entries) * u128::from(bytes)).checked_div(known_bytes.into());
+    let entries = entries.unwrap_or((bytes / USUAL_ENTRY_BYTES).into());
     (tombstones, u64::try_from(u128::from(tombstones) * 100 / entries.max(1)).unwrap_or(u64::MAX))
+}
+
+/// Returns whether a purge has advanced since it had left `before` tombstones.
+pub(super) fn has_advanced(before: u64, tombstones: u64) -> bool {
+    tombstones.abs_diff(before) > before / TRICKLE_DIVISOR
 }
 
 /// Returns whether a purge that has deleted `percent` of the rows justifies compacting all of them.
@@ -116,7 +122,12 @@ mod tests {
         let table = |bytes, entries, tombstones| Table { bytes, entries, tombstones };
         let (purge, mixed, unread) = (table(10, 100, 100), table(100, 100, 50), table(900, 0, 0));
         assert_eq!(purged([purge, mixed, unread].into_iter()), (100, 10));
-        assert_eq!(purged([purge, unread].into_iter()), (100, 0));
+        assert_eq!(purged([purge, table(45_000, 0, 0)].into_iter()), (100, 10));
         assert_eq!(purged([mixed].into_iter()), (0, 0));
+    }
+
+    #[test]
+    fn steady_expiry_does_not_prolong_a_purge() {
+        assert_eq!([1_500_100, 1_600_000, 0].map(|now| has_advanced(1_500_000, now)), [false, true, true]);
     }
 }

@@ -34,7 +34,7 @@ const MARKER: &str = "RECLAIMING";
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The most table files that one compaction usually writes, in bytes: level 0 and the level below it.
 const COMPACTION_BYTES_MAX: u64 = 600 << 20;
-/// A purge has ended once no tombstones of it have been flushed for this long, which is two flush intervals.
+/// A purge has ended once it has not advanced for this long, which is two flush intervals.
 const PURGE_PAUSE_MAX: Duration = Duration::from_secs(125);
 /// The most data that one compaction should rewrite, because RocksDB's own compactions wait for it.
 const PART_BYTES_MAX: u64 = 512 << 20;
@@ -113,9 +113,9 @@ struct Worker {
 /// The tombstones that purges have left, as of when the table files had `table_bytes`.
 struct Purge {
     table_bytes: u64,
-    tombstones: u64,
     percent: u64,
-    /// When `tombstones` last changed.
+    /// Their number when the purge last advanced, and that time.
+    tombstones: u64,
     since: Instant,
 }
 
@@ -185,8 +185,10 @@ impl Worker {
                 entries: file.num_entries,
                 tombstones: file.num_deletions,
             }));
-            let since = if tombstones == self.purge.tombstones { self.purge.since } else { Instant::now() };
-            self.purge = Purge { table_bytes, tombstones, percent, since };
+            if garbage::has_advanced(self.purge.tombstones, tombstones) {
+                (self.purge.tombstones, self.purge.since) = (tombstones, Instant::now());
+            }
+            self.purge.percent = percent;
         }
         let is_due = garbage::justifies_compaction(self.purge.percent, self.purge.since.elapsed() >= PURGE_PAUSE_MAX);
         if is_due {

@@ -158,7 +158,6 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Res
     tuned.set_block_based_table_factory(&table(cache));
 
     tuned.set_max_open_files(options.open_files_max);
-    tuned.set_skip_stats_update_on_db_open(true);
     tuned.set_manifest_preallocation_size(64 << 10);
     // Counters are cheap, but timers would read the clock twice in every operation.
     tuned.enable_statistics();

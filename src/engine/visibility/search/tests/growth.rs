@@ -75,6 +75,8 @@ fn a_search_costs_what_it_returns() {
     let old = format!("StartTime BETWEEN {} AND {}", NOW - 790, NOW - 400);
     let constant_counts = [
         "TaskQueue = 'reports'",
+        "TaskQueue != 'main' AND TemporalNamespaceDivision IS NULL",
+        "WorkflowType NOT IN ('T0', 'T1') AND WorkflowType != 'T2' AND Size > 0",
         "ExecutionStatus NOT IN ('Completed', 'Running') AND Color = 'c1'",
         "HistoryLength > 100",
         "ParentRunId IN ('p', 'q')",
@@ -98,7 +100,7 @@ fn a_search_costs_what_it_returns() {
     let columns = "CloseTime StartTime ExecutionTime ExecutionStatus WorkflowId RunId WorkflowType TaskQueue \
                    HistoryLength ExecutionDuration ParentWorkflowId RootWorkflowId Color Size";
     let orders = columns.split(' ').flat_map(|name| ["ASC", "DESC"].map(|order| format!("ORDER BY {name} {order}")));
-    let lists = lists.iter().chain(&constant_counts[..9]).map(ToString::to_string).chain(orders);
+    let lists = lists.iter().chain(&constant_counts[..11]).map(ToString::to_string).chain(orders);
     let queries = lists.map(|query| (query, false)).chain(constant_counts.map(|query| (query.to_string(), true)));
 
     let mut grown = Vec::new();

@@ -125,6 +125,31 @@ fn a_purge_does_not_rewrite_the_store_at_every_flush() {
 }
 
 #[test]
+fn a_purge_is_compacted_across_a_restart() {
+    const ROWS: u32 = 12_000;
+    for restarts_after_purge in [false, true] {
+        let mut subject = DiskSubject::new();
+        let restart = |subject: &mut DiskSubject| {
+            subject.store = None;
+            subject.open();
+        };
+        put_all(&subject, 0..ROWS, 40);
+        subject.rocks().drain().expect("the store is running");
+        subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        let stored = settled_disk_usage(&subject);
+        restart(&mut subject);
+        let mut rows = BatchBuilder::new();
+        (0..ROWS / 2).for_each(|number| rows.delete(&key(number)));
+        subject.store().write(&[rows.finish().expect("a small batch")]).expect("the write succeeds");
+        subject.store().flush().expect("flushed");
+        if restarts_after_purge {
+            restart(&mut subject);
+        }
+        wait_for_disk_usage_below(&subject, stored / 4 * 3);
+    }
+}
+
+#[test]
 fn a_lookup_reads_only_a_part_of_an_index_and_a_filter() {
     const ROWS: u32 = 40_000;
     let directory = TempDir::new().expect("a temporary directory can be made");
