@@ -1,12 +1,12 @@
-"""The aged store is sound, its benchmark works, and an idle node reads no more from a large one than from a small one."""
+"""The benchmark of the aged store works, and a node reads no more from a large store than from a small one."""
 
 import concurrent.futures
 
 import pytest
-from benchmark import everyday_searches, parse
-from store import AgedCluster, build
 
+from benchmark import everyday_searches, parse
 from harness import eventually
+from store import AgedCluster, build
 
 RUNS = 3_000
 METRICS = ("storage_read_rows", "storage_read_bytes")

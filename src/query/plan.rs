@@ -11,7 +11,8 @@
 //! | any other | by value, word (for Text), range or presence |
 //!
 //! An AND yields the plans of all its operands, the most promising first. An OR yields one plan, the union of the first
-//! plan of each operand. A NOT yields one only if it rules out a status, or values of an attribute that every match has.
+//! plan of each operand. A NOT yields one only if it rules out a status. The NOTs of an AND together also yield one if
+//! they rule out workflow types or task queues.
 
 use std::collections::BTreeSet;
 
@@ -150,10 +151,7 @@ impl Planner {
             Condition::Test(attribute, check) if attribute.name != "ExecutionStatus" => {
                 self.test(attribute, check).into_iter().collect()
             }
-            Condition::Not(_) | Condition::Test(..) => {
-                let by_type = self.by_exclusion(std::slice::from_ref(condition), "WorkflowType");
-                self.by_status(condition).into_iter().chain(by_type).collect()
-            }
+            Condition::Not(_) | Condition::Test(..) => self.by_status(condition).into_iter().collect(),
         }
     }
 

@@ -428,6 +428,7 @@ fn every_plan_covers_all_matches() {
             vec![is("WorkflowType", "y"), is("CustomerId", "z")],
             vec![is("TaskQueue", "q")],
             vec![Access::Started(None, ALL_TIMES)],
+            vec![Access::Index { name: "WorkflowType".into(), probe: Probe::Except(vec!["w".into(), "x".into()]) }],
         ]
     );
     assert!(plans("WorkflowId = 'a' OR TaskQueue != 'q'").is_empty());

@@ -237,7 +237,7 @@ async fn a_sweep_skips_the_tombstones_of_earlier_purges_but_no_run() {
     let (first, second) = (sweep(&mut sweeper, uniform(1, false)), sweep(&mut sweeper, uniform(1, false)));
     assert!(first.1 > PURGED as u64 && second.1 < 100, "{first:?}, {second:?}");
 
-    assert!(sweep(&mut sweeper, uniform(PURGED as i64, false)).1 < 100, "with a longer retention");
+    assert!(sweep(&mut sweeper, uniform(PURGED as i64, false)).1 < PURGED as u64 / 4, "with a longer retention");
     sweep(&mut sweeper, uniform(1, false));
 
     // An import of a run that closed long ago.

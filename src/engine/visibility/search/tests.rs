@@ -133,6 +133,8 @@ const PREDICATES: &[&str] = &[
     "RunId < '8'",
     "StartTime IN (3, 9)",
     "TaskQueue != 'q0'",
+    "TaskQueue NOT IN ('q', 'q1') AND TemporalNamespaceDivision IS NULL",
+    "WorkflowType != 'T1'",
     "TemporalPriorityKey >= 1",
     "Size < 2",
     "WorkflowId = 'w1'",
