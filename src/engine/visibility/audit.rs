@@ -171,7 +171,7 @@ pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<(
 }
 
 /// Returns the number of a namespace's records in the slot, if its index has exactly their rows. Comparing checksums
-/// takes a tenth of the time of looking up the record of each row. Returns `None` if there are too many for one slice.
+/// avoids looking up the record of each row. Returns `None` if there are too many for one slice.
 fn records_if_index_is_exact(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<Option<usize>, Error> {
     let (mut checksum, mut records, mut encoded) = (0, 0, Vec::new());
     rows.scan_uncached(&keys::visibility(slot, namespace_id), &mut |key, record| {
