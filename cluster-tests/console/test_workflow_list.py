@@ -111,6 +111,28 @@ def test_filters_counts_and_pages_are_in_the_url(cluster, page, screenshot):
     expect(rows(page)).to_have_count(1)
 
 
+def test_a_count_that_is_too_expensive_leaves_the_list_and_is_not_repeated_soon(cluster, page, screenshot):
+    namespace = cluster.create_namespace("large")
+    start_workflow(cluster, namespace, "order-1")
+    counts = []
+
+    def refuse(route):
+        counts.append(route.request.post_data)
+        route.fulfill(status=400, json={"code": 9, "message": "too many runs to count; add a range of StartTime"})
+
+    page.clock.install()
+    page.route("**/CountWorkflowExecutions", refuse)
+    page.goto(f"/namespaces/{namespace}/workflows?query=ParentWorkflowId+IS+NULL")
+    expect(rows(page)).to_have_count(1)
+    expect(page.get_by_text("Too many to count")).to_be_visible()
+    screenshot("workflows-without-count")
+    first_counts = len(counts)
+    for _ in range(2):
+        with page.expect_response("**/ListWorkflowExecutions"):
+            page.clock.run_for(10_000)
+    assert len(counts) == first_counts
+
+
 def test_every_example_is_a_valid_filter(cluster, page):
     page.goto("/namespaces/default/workflows")
     methods = {"Workflows": "WorkflowExecutions", "Activities": "ActivityExecutions"}

@@ -1,4 +1,4 @@
-//! Fills an empty state store with the rows of a node's groups, while none of them is open.
+//! Fills a new state store with the rows of a node's groups, while none of them is open.
 //!
 //! # Contract
 //! - A group's rows come from the node's previous store or from any other replica; no leader is needed. They are
@@ -9,6 +9,7 @@
 //! - Sources may be on different sides of a split. A parent's rows from before it are refused if the child's are there,
 //!   and are otherwise discarded when those arrive, after which the parent is missing again.
 //! - A split that the other replicas have lost is only reported ([`Rebuild::lost_split`]). Its child has a log here.
+//! - Each group is installed atomically and durably, so a rebuild that starts again keeps the complete ones.
 //! - Groups that are complete are served to other nodes, so nodes that rebuild at the same time can help each other.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +41,7 @@ use crate::{GroupId, NodeId, snapshot_send};
 /// How long a source may take to begin sending a snapshot. Sending all of it may take longer.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Rebuilds the state store in [`Env::state`], which must be empty at first. It is cheap to clone.
+/// Rebuilds the state store in [`Env::state`], which is empty or from an unfinished rebuild. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Rebuild {
     inner: Arc<Inner>,
@@ -51,7 +52,7 @@ struct Inner {
     env: Env,
     snapshots: Arc<Snapshots>,
     /// The group and the transfer id of the current fetch. Any other snapshot is refused: a leader that sent it would
-    /// count on this node having it, but the new store is discarded if the node crashes before it is complete.
+    /// count on this node having it, but the new store is discarded if the rebuild fails.
     expected: Mutex<Option<(GroupId, u64)>>,
     received_requests: AtomicU64,
     /// The groups that need rows.
@@ -67,10 +68,11 @@ impl Rebuild {
     /// Prepares the staging directory. Blocks briefly on disk I/O.
     ///
     /// # Errors
-    /// [`Error::Storage`] if the staging directory is unusable.
+    /// [`Error::Storage`] if the staging directory or the store is unusable.
     pub fn new(env: Env) -> Result<Self, Error> {
         let snapshots = Arc::new(Snapshots::new(env.vfs.clone(), env.tasks.clone(), env.entropy.clone(), &env.config)?);
-        let (expected, installed, previous) = (Mutex::default(), Mutex::default(), Mutex::default());
+        let installed = Mutex::new(claim_installed(&*env.state, &snapshots)?);
+        let (expected, previous) = (Mutex::default(), Mutex::default());
         let (received_requests, lost_split) = (AtomicU64::new(0), OnceLock::new());
         let needed = Mutex::new(groups_with_entries(&env.log).into_iter().collect());
         let inner = Inner { env, snapshots, expected, received_requests, needed, installed, previous, lost_split };
@@ -295,4 +297,17 @@ impl Rebuild {
     fn index_min(&self, group: GroupId) -> u64 {
         self.inner.env.log.state(group).purged.map_or(0, |id| id.index).max(1)
     }
+}
+
+/// Returns the extents of the groups that are in `store` already, and claims their slots.
+fn claim_installed(store: &dyn StateStore, snapshots: &Snapshots) -> Result<BTreeMap<GroupId, Extent>, Error> {
+    let (mut groups, mut installed) = (Vec::new(), BTreeMap::new());
+    list_stored_groups(store, &mut groups).map_err(Error::storage)?;
+    for group in groups {
+        let Some(applied) = AppliedState::read(group, store)? else { continue };
+        let claimed = snapshots.claim(group, applied.extent);
+        claimed.map_err(|other| Error::Rejected(format!("groups {group} and {other} hold the same slots")))?;
+        installed.insert(group, applied.extent.unwrap_or_default());
+    }
+    Ok(installed)
 }

@@ -41,4 +41,4 @@ pub use prune::{PruneOptions, Pruned};
 pub use reader::{GroupReader, Progress, Rows};
 pub use repository::{Repository, SEGMENT_BYTES};
 pub use summary::{BaseSummary, Summary, TimeRange};
-pub use verify::{ReadLimits, Verified};
+pub use verify::{FromStart, ReadLimits, ReadPositions, Verified};

@@ -26,7 +26,7 @@ use futures::{StreamExt, TryStreamExt};
 
 use super::chunk::group_of;
 use super::names::{self, SegmentRef};
-use super::{Error, PointRef, Progress, ReadLimits, Repository};
+use super::{Error, PointRef, Progress, ReadLimits, ReadPositions, Repository};
 
 /// How long a base without points must have been idle to count as abandoned, once a later one has started.
 const ABANDONED_AFTER: UnixNanos = 3_600 * 1_000_000_000;
@@ -95,10 +95,15 @@ impl Repository {
     /// # Errors
     /// As for [`Repository::open_point`] on a point that must remain, in which case nothing was deleted, or
     /// [`Error::Store`].
-    pub fn prune(&self, options: PruneOptions, progress: Progress) -> BoxFuture<'_, Result<Pruned, Error>> {
+    pub fn prune<'a>(
+        &'a self,
+        options: PruneOptions,
+        positions: &'a dyn ReadPositions,
+        progress: Progress,
+    ) -> BoxFuture<'a, Result<Pruned, Error>> {
         Box::pin(async move {
             let keep = UnixNanos::try_from(options.keep.as_nanos()).unwrap_or(UnixNanos::MAX);
-            let replaced = self.replaced_before(options.now.saturating_sub(keep), options).await?;
+            let replaced = self.replaced_before(options.now.saturating_sub(keep), options, positions).await?;
             // Leases come last, because reading back can take long.
             let cutoff = self.oldest_leased(options).await?.map_or(replaced, |leased| leased.min(replaced));
             // List the bases first: one that is started and finished while the points are read must not look abandoned.
@@ -120,22 +125,29 @@ impl Repository {
     }
 
     /// Returns the time before which the points have a replacement that was read back. It is not after `cutoff`.
-    async fn replaced_before(&self, cutoff: UnixNanos, options: PruneOptions) -> Result<UnixNanos, Error> {
+    async fn replaced_before(
+        &self,
+        cutoff: UnixNanos,
+        options: PruneOptions,
+        positions: &dyn ReadPositions,
+    ) -> Result<UnixNanos, Error> {
         let Bounds { oldest, at_cutoff, newest } = self.bounds(cutoff, options.now).await?;
         let Some(newest) = newest else { return Ok(UnixNanos::MIN) };
         self.check_stored_point(&newest).await?;
         let Some(at_cutoff) = at_cutoff.filter(|point| Some(point) != oldest.as_ref()) else {
             return Ok(UnixNanos::MIN);
         };
-        let Some(fault) = self.fault_of(&at_cutoff, options.limits).await? else { return Ok(at_cutoff.time) };
+        let Some(fault) = self.fault_of(&at_cutoff, options.limits, positions).await? else {
+            return Ok(at_cutoff.time);
+        };
         if at_cutoff == newest {
             return Err(fault);
         }
-        if let Some(fault) = self.fault_of(&newest, options.limits).await? {
+        if let Some(fault) = self.fault_of(&newest, options.limits, positions).await? {
             return Err(fault);
         }
         for base in self.inventory(at_cutoff.time, 0).await?.bases.into_values().rev() {
-            let restorable = self.read_back(&base.samples, options.limits).await?.restorable;
+            let restorable = self.read_back(&base.samples, options.limits, positions).await?.restorable;
             if let Some(time) = restorable.last().and_then(|id| names::time_of(id)) {
                 return Ok(time);
             }
@@ -158,8 +170,13 @@ impl Repository {
     }
 
     /// Reads a point back, and returns why it cannot be restored.
-    async fn fault_of(&self, point: &PointRef, limits: ReadLimits) -> Result<Option<Error>, Error> {
-        let mut verified = self.read_back(std::slice::from_ref(point), limits).await?;
+    async fn fault_of(
+        &self,
+        point: &PointRef,
+        limits: ReadLimits,
+        positions: &dyn ReadPositions,
+    ) -> Result<Option<Error>, Error> {
+        let mut verified = self.read_back(std::slice::from_ref(point), limits, positions).await?;
         let is_restorable = verified.restorable.contains(&point.id) || planted!(PrunedWithoutReadBack);
         let unknown = || Error::Missing(format!("a part of point {}", point.id));
         Ok((!is_restorable).then(|| verified.faults.pop().unwrap_or_else(unknown)))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_objects::OutageRetry;
-use bristlecone_proto::backup::{Chunk, GroupBase, GroupPosition, LogSegment, Point};
+use bristlecone_proto::backup::{Chunk, GroupBase, GroupPosition, LogSegment, Point, ReadBack};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
@@ -43,6 +43,27 @@ impl Default for ReadLimits {
     }
 }
 
+/// Saves how far a reading back has come, so that another attempt need not download the same groups again.
+pub trait ReadPositions: Sync {
+    /// Returns the position that was saved for the points that end with `point_id`.
+    fn load(&self, point_id: &str) -> Option<ReadBack>;
+
+    /// Replaces the position for `position.point_id`.
+    fn save(&self, position: ReadBack);
+}
+
+/// Saves nothing, so every attempt reads everything.
+#[derive(Debug)]
+pub struct FromStart;
+
+impl ReadPositions for FromStart {
+    fn load(&self, _: &str) -> Option<ReadBack> {
+        None
+    }
+
+    fn save(&self, _: ReadBack) {}
+}
+
 /// The result of [`Repository::verify`].
 #[derive(Debug, Default)]
 pub struct Verified {
@@ -60,8 +81,9 @@ pub struct Verified {
     pub bytes: u64,
 }
 
-struct Verifier {
+struct Verifier<'a> {
     repository: Repository,
+    positions: &'a dyn ReadPositions,
     limits: ReadLimits,
     planned: Progress,
     progress: Progress,
@@ -98,18 +120,23 @@ impl Repository {
     ) -> BoxFuture<'a, Result<Verified, Error>> {
         Box::pin(async move {
             let (repository, limits, verified) = (self.clone(), ReadLimits::default(), Verified::default());
-            Verifier { repository, limits, planned, progress, verified }.run(points).await
+            Verifier { repository, positions: &FromStart, limits, planned, progress, verified }.run(points).await
         })
     }
 
-    /// Like [`Repository::verify`], within `limits`.
+    /// Like [`Repository::verify`], within `limits`, and without the groups that `positions` has as intact.
     ///
     /// # Errors
     /// Only [`Error::Store`]. Points that cannot be opened are among the faults.
-    pub async fn read_back(&self, points: &[PointRef], limits: ReadLimits) -> Result<Verified, Error> {
+    pub async fn read_back(
+        &self,
+        points: &[PointRef],
+        limits: ReadLimits,
+        positions: &dyn ReadPositions,
+    ) -> Result<Verified, Error> {
         let progress: Progress = Arc::new(|_| ());
         let (repository, planned, verified) = (self.clone(), progress.clone(), Verified::default());
-        let verifier = Verifier { repository, limits, planned, progress, verified };
+        let verifier = Verifier { repository, positions, limits, planned, progress, verified };
         verifier.run(points).await.or_else(|error| match error {
             Error::Store(_) => Err(error),
             fault => Ok(Verified { faults: vec![fault], fault_count: 1, ..Verified::default() }),
@@ -117,7 +144,7 @@ impl Repository {
     }
 }
 
-impl Verifier {
+impl Verifier<'_> {
     async fn run(mut self, points: &[PointRef]) -> Result<Verified, Error> {
         let mut bases: BTreeMap<(&str, bool), Vec<PointRef>> = BTreeMap::new();
         for point in points {
@@ -157,23 +184,30 @@ impl Verifier {
 
     /// Checks points that share a manifest.
     async fn check_points(&mut self, points: &[(PointRef, Point)]) -> Result<(), Error> {
-        let Some((_, newest)) = points.last() else {
+        let Some((newest_name, newest)) = points.last() else {
             return Ok(());
         };
         let base = self.repository.read_manifest(newest).await;
         let Some(base) = self.record(base)? else {
             return Ok(());
         };
-        let all: BTreeSet<usize> = (0..points.len()).collect();
-        let mut pending: VecDeque<Pending> = base.groups.into_iter().map(|group| (group, all.clone())).collect();
-        let mut intact_groups = BTreeMap::<usize, usize>::new();
-        while let Some(group) = pending.pop_front() {
-            for number in self.check_group(&base.id, group, points, &mut pending).await? {
-                *intact_groups.entry(number).or_default() += 1;
+        let (point_id, groups) = (newest_name.id.clone(), base.groups.len() as u32);
+        let unread = ReadBack { point_id, intact_groups: Vec::new(), groups };
+        let mut position = self.positions.load(&newest_name.id).unwrap_or(unread);
+        let mut intact_groups = vec![0; points.len()];
+        for group in base.groups {
+            let start = group.start.unwrap_or_default();
+            let descendants: Vec<usize> = points.iter().map(|(_, point)| count_descendants(point, &start)).collect();
+            let mut intact = descendants.clone();
+            if !position.intact_groups.contains(&group_of(&start)) {
+                intact = self.check_with_children(&base.id, group, points).await?;
+                position.intact_groups.extend((intact == descendants).then(|| group_of(&start)));
+                self.positions.save(position.clone());
             }
+            intact_groups.iter_mut().zip(intact).for_each(|(total, intact)| *total += intact);
         }
-        for (number, (name, point)) in points.iter().enumerate() {
-            if intact_groups.get(&number) == Some(&point.groups.len()) {
+        for ((name, point), intact) in points.iter().zip(intact_groups) {
+            if intact == point.groups.len() {
                 self.verified.restorable.insert(name.id.clone());
             } else if self.verified.fault_count == 0 {
                 let reason = "its groups do not descend from those of its base";
@@ -181,6 +215,24 @@ impl Verifier {
             }
         }
         Ok(())
+    }
+
+    /// Checks a group of the base and the shards that were split off it. Returns how many are intact at each point.
+    async fn check_with_children(
+        &mut self,
+        base_id: &str,
+        group: GroupBase,
+        points: &[(PointRef, Point)],
+    ) -> Result<Vec<usize>, Error> {
+        let (mut pending, mut intact) = (VecDeque::from([(group, (0..points.len()).collect())]), vec![0; points.len()]);
+        while let Some(group) = pending.pop_front() {
+            let confirmed = self.check_group(base_id, group, points, &mut pending).await?;
+            intact
+                .iter_mut()
+                .enumerate()
+                .for_each(|(number, count)| *count += usize::from(confirmed.contains(&number)));
+        }
+        Ok(intact)
     }
 
     /// Returns the numbers of the points at which a group can be restored. The newest point's log normally leads past
@@ -361,4 +413,10 @@ fn positions_in(points: &[(PointRef, Point)], group: u64) -> impl Iterator<Item 
     points.iter().enumerate().filter_map(move |(number, (_, point))| {
         Some((*point.groups.iter().find(|position| group_of(position) == group)?, number))
     })
+}
+
+/// Returns the number of a point's groups that have their slots from the group at `start`, including that group.
+fn count_descendants(point: &Point, start: &GroupPosition) -> usize {
+    let keys = keys_of(start);
+    point.groups.iter().filter(|position| keys.contains(&keys_of(position).start)).count()
 }

@@ -257,7 +257,7 @@ async fn check_power_cut_durability(world: &Arc<World>) {
 }
 
 /// Reports a timeout as a violation, unless an earlier violation cut the wait short.
-fn report_timeout(world: &World, what: &str) {
+pub(crate) fn report_timeout(world: &World, what: &str) {
     if !world.ledger.has_failed() {
         let why = nemesis::replication_gap(world).unwrap_or_else(|| "some replicas are behind".to_string());
         world.report_violation(format!("{what}: {why}"));

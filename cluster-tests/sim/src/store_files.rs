@@ -32,10 +32,9 @@ impl StoreFiles for ModelFiles {
         Ok(0)
     }
 
-    fn create_replacement(&self) -> state::Result<Arc<dyn StateStore>> {
+    fn open_replacement(&self) -> state::Result<Arc<dyn StateStore>> {
         let node = self.machine().map_err(io_error)?;
-        let store = Arc::new(SimNode::fresh_store(&node.disk));
-        *node.replacement.lock() = Some(Arc::clone(&store));
+        let store = node.replacement.lock().get_or_insert_with(|| Arc::new(SimNode::fresh_store(&node.disk))).clone();
         Ok(store)
     }
 

@@ -4,9 +4,11 @@
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
+use bristlecone_cluster_tests::backup::{self, Backups};
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
+use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_cluster_tests::{Cluster, archival, scrape, until};
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
@@ -21,28 +23,30 @@ const CALLS: usize = 20;
 async fn reads_do_not_grow_with_the_store() {
     let (small, large) = tokio::join!(measure(RUNS), measure(10 * RUNS));
     println!("rows and bytes read: {small:?} from the small store, {large:?} from the large one");
-    for (what, small, large) in [("calls", small.calls, large.calls), ("deletion", small.deletion, large.deletion)] {
+    for ((what, small), (_, large)) in small.into_iter().zip(large) {
         assert!(small.iter().all(|read| *read > 0.0), "{what}");
         assert!(small.iter().zip(large).all(|(small, large)| large < 2.0 * small), "{what}: {small:?}, {large:?}");
     }
 }
 
-/// Rows and bytes that a node has read.
-#[derive(Debug)]
-struct Reads {
-    /// For a fixed set of calls, and for the jobs that ran meanwhile.
-    calls: [f64; 2],
-    /// For each run of a deleted namespace.
-    deletion: [f64; 2],
-}
-
-async fn measure(runs: usize) -> Reads {
-    let (cluster, port) = Cluster::start_with_metrics(&format!("store-of-{runs}"), 1, 1).await;
+/// Returns the rows and bytes that a node reads for each kind of work, with the jobs that run meanwhile.
+async fn measure(runs: usize) -> [(&'static str, [f64; 2]); 3] {
+    let (mut cluster, port) = (Cluster::unstarted(&format!("store-of-{runs}"), 1), free_port());
+    cluster.node(1).flags.extend(["--metrics-port".into(), port.to_string()]);
+    let directory = archival::shared_directory(&mut cluster);
+    let backups = Backups { uri: format!("{directory}/backups"), key_file: None, environment: Vec::new() };
+    backups.prepare(&mut cluster);
+    archival::configure(&mut cluster, "");
+    cluster.start_all();
+    cluster.wait_healthy().await;
     let api = &Api::new(&cluster.addresses());
     let start = |number: usize| async move {
         api.start(&format!("w-{number}"), "W", "unpolled", &number, "once").await.expect("started")
     };
     stream::iter(0..runs).map(start).buffer_unordered(16).count().await;
+    archival::enable(api, &format!("{directory}/archive"), archival::SHORT_RETENTION).await;
+    backups.schedule(&cluster, &["--every", "24h", "--continuous"]).await;
+    backup::wait_current(&cluster).await;
     let filled = read_so_far(&cluster, port).await;
 
     for number in 0..CALLS {
@@ -55,12 +59,21 @@ async fn measure(runs: usize) -> Reads {
     }
     let called = read_so_far(&cluster, port).await;
 
+    let close = |number| async move {
+        let id = format!("closed-{number}");
+        archival::wait_purged(api, &id, &archival::close_run(api, &id, &number).await).await;
+    };
+    stream::iter(0..CALLS).for_each_concurrent(None, close).await;
+    backup::wait_current(&cluster).await;
+    let purged = read_so_far(&cluster, port).await;
+
     delete_namespace(&cluster, api).await;
     let deleted = read_so_far(&cluster, port).await;
-    Reads {
-        calls: [0, 1].map(|at| called[at] - filled[at]),
-        deletion: [0, 1].map(|at| (deleted[at] - called[at]) / (runs + CALLS) as f64),
-    }
+    [
+        ("calls", [0, 1].map(|at| called[at] - filled[at])),
+        ("archival, retention and backup", [0, 1].map(|at| purged[at] - called[at])),
+        ("deletion, per run", [0, 1].map(|at| (deleted[at] - purged[at]) / (runs + CALLS) as f64)),
+    ]
 }
 
 /// Returns the rows and bytes from a sample that the node takes after this call.

@@ -124,9 +124,12 @@ async fn repair_is_reported_and_survives_a_kill() {
     wait_reported_as_waiting(&cluster, port).await;
     Api::new(&cluster.addresses()).start("during", "Kept", "unpolled", &"", "during").await.expect("started");
 
+    let copies = |cluster: &mut Cluster| cluster.node(3).log().matches("copying the metadata group").count();
+    assert_eq!(copies(&mut cluster), 1);
     cluster.node(3).kill();
     cluster.node(3).start().expect("spawn the server");
     wait_reported_as_waiting(&cluster, port).await;
+    assert_eq!(copies(&mut cluster), 1, "the repair started over");
     for dir in &staging {
         fs::remove_file(dir).and_then(|()| fs::create_dir(dir)).expect("writable");
     }

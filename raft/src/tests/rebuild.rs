@@ -12,9 +12,13 @@ use crate::{Decision, Env, Error, Rebuild, Split};
 fn rebuild(cluster: &Cluster, staging_dir: &str) -> (Rebuild, Arc<dyn StateStore>) {
     let vfs = Arc::new(cluster.node(1).vfs.clone());
     let store: Arc<dyn StateStore> = Arc::new(ModelStore::new(vfs, ModelOptions::default()));
+    (rebuild_in(cluster, staging_dir, &store), store)
+}
+
+fn rebuild_in(cluster: &Cluster, staging_dir: &str, store: &Arc<dyn StateStore>) -> Rebuild {
     let mut env = Env { state: store.clone(), ..cluster.groups(1).node.env.clone() };
     env.config.staging_dir = staging_dir.into();
-    (Rebuild::new(env).expect("a staging directory"), store)
+    Rebuild::new(env).expect("a staging directory")
 }
 
 #[tokio::test(start_paused = true)]
@@ -35,6 +39,8 @@ async fn a_parent_from_before_a_split_gives_way_to_its_child() {
 
     let (late, store) = rebuild(&cluster, "/data/late");
     late.copy(1, &stale).await.expect("copied");
+    // A rebuild that starts again keeps the parent, and still knows its slots.
+    let late = rebuild_in(&cluster, "/data/restarted", &store);
     assert_eq!(late.missing(), [2]);
     late.copy(2, &current).await.expect("copied");
     assert_eq!((late.missing(), store.get(&key(1, "lower")).expect("readable")), (vec![1], None));

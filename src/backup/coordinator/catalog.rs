@@ -13,7 +13,7 @@ use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::{end_chain, full_interval, is_continuous};
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::backup::{
-    BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupPosition, GroupProgress, NumberedChunk, Point,
+    BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupPosition, GroupProgress, NumberedChunk, Pass, Point,
     PointSummary, Progress, SaveProgress, ShippedLog, State, Verification,
 };
 use bristlecone_raft::FIRST_INDEX;
@@ -55,6 +55,13 @@ pub(super) struct Catalog {
     /// This coordinator's id in `progress.writers`, or 0.
     writer: u64,
     checks: Checks,
+}
+
+/// The work that reads restore points back.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum PassKind {
+    Verify,
+    Prune,
 }
 
 /// The points that `check.rs` works on. They are not saved.
@@ -388,11 +395,21 @@ impl Catalog {
 
     pub fn note_verified(&mut self, verification: Verification) {
         self.edit().verification = Some(verification);
+        self.edit().verifying = None;
+    }
+
+    /// Returns the position of the unfinished verification or prune.
+    pub fn pass_mut(&mut self, kind: PassKind) -> &mut Option<Pass> {
+        match kind {
+            PassKind::Verify => &mut self.edit().verifying,
+            PassKind::Prune => &mut self.edit().pruning,
+        }
     }
 
     /// Makes the newest base count as not verified.
     pub fn request_verification(&mut self) {
         self.edit().verification.iter_mut().for_each(|last| last.base_id.clear());
+        self.edit().verifying = None;
     }
 
     pub fn note_foreign_point(&mut self, id: String, now: UnixNanos) {

@@ -7,6 +7,7 @@
 //! | At the schedule's interval, and after a new base | Every base | The newest, the damaged, and one other in turn |
 //!
 //! So the cost of a verification does not grow with the retention. An outage of the store is never taken for damage.
+//! A verification and a prune save which groups they have read, and continue there after an outage or a new leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +15,14 @@ use std::time::Duration;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::backup::verify_interval;
 use bristlecone_machine::time::{nanos, timestamp};
-use bristlecone_proto::backup::{Gap, PointSummary, Progress, Verification};
+use bristlecone_proto::backup::{Gap, Pass, PointSummary, Progress, ReadBack, Verification};
+use bristlecone_storage::runtime::UnixNanos;
 use prost_types::Timestamp;
 use tokio::time::{Instant, sleep};
 
-use super::catalog::{Catalog, DAMAGE_MAX};
+use super::catalog::{Catalog, DAMAGE_MAX, PassKind};
 use super::{Attempt, Session, Step};
-use crate::{BasePoints, Error, Inventory, PointRef, PointSelector, PruneOptions};
+use crate::{BasePoints, Error, FromStart, Inventory, PointRef, PointSelector, PruneOptions, ReadPositions};
 
 const LIST_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The oldest point is looked for once in this many point intervals.
@@ -28,6 +30,16 @@ const OLDEST_CHECK_ROUNDS: u64 = 12;
 /// Pruning reads a base back, so it runs only this often, unless the retention is short.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
+/// An older verification or prune starts over, because the objects that it has read may have changed.
+const PASS_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// A verification reads the damaged bases and two others.
+const POSITIONS_MAX: usize = DAMAGE_MAX + 2;
+
+/// The positions of a pass, in the catalog. Nothing is saved unless the pass has begun.
+struct SavedPositions<'a> {
+    session: &'a Session<'a>,
+    kind: PassKind,
+}
 
 /// Doubles the pause after each failure of a step, because each attempt may download a whole base.
 #[derive(Default)]
@@ -89,7 +101,14 @@ impl Session<'_> {
 
     /// Records the state of the stored points. Unless the verification `is_due`, only the newest base is checked.
     async fn verify(&self, progress: &Progress, newest: &PointSummary, is_due: bool) -> Attempt {
-        let inventory = self.take_inventory(newest).await?;
+        let mut inventory = self.take_inventory(newest).await?;
+        if is_due {
+            let unfinished = self.unfinished_inventory(progress.verifying.as_ref()).await?;
+            match unfinished.filter(|unfinished| unfinished.bases.contains_key(&newest.base_id)) {
+                Some(unfinished) => inventory = unfinished,
+                None => self.begin_pass(PassKind::Verify, self.now()),
+            }
+        }
         let last_turn = progress.verification.as_ref().map_or("", |last| &last.older_base_id);
         let older = || inventory.bases.keys().filter(|id| **id != newest.base_id);
         let turn = older().find(|id| id.as_str() > last_turn).or_else(|| older().next()).cloned().unwrap_or_default();
@@ -113,6 +132,21 @@ impl Session<'_> {
             self.update(|catalog| catalog.note_verified(Verification { finished, base_id, older_base_id: turn }));
         }
         Ok(())
+    }
+
+    /// Returns the points that an unfinished verification was reading.
+    async fn unfinished_inventory(&self, pass: Option<&Pass>) -> Attempt<Option<Inventory>> {
+        let Some(began) = self.resumable_since(pass) else { return Ok(None) };
+        Ok(Some(self.repository()?.inventory(nanos(&began), 0).await.map_err(|error| error.to_string())?))
+    }
+
+    fn resumable_since(&self, pass: Option<&Pass>) -> Option<Timestamp> {
+        pass.filter(|pass| !pass.read.is_empty() && self.age(pass.began) < PASS_AGE_MAX)?.began
+    }
+
+    fn begin_pass(&self, kind: PassKind, now: UnixNanos) {
+        let pass = Pass { began: Some(timestamp(now)), read: Vec::new() };
+        self.update(|catalog| *catalog.pass_mut(kind) = Some(pass));
     }
 
     /// Lists the points, and records which times they cover. It is damage if `newest` is gone without a successor.
@@ -142,15 +176,18 @@ impl Session<'_> {
     async fn find_damage(&self, base: &BasePoints, must_read: bool) -> Attempt<Option<Gap>> {
         let (repository, points) = (self.repository()?, &base.samples);
         let Some(last) = points.last() else { return Ok(None) };
-        match repository.check_stored_point(last).await {
+        let saved = SavedPositions { session: self, kind: PassKind::Verify };
+        let positions: &dyn ReadPositions = match repository.check_stored_point(last).await {
             Ok(()) if !must_read => return Ok(None),
             // The operator may still have the key of an older base.
             Err(Error::Key(_)) => return Ok(None),
             Err(error @ Error::Store(_)) => return Err(error.to_string()),
-            Ok(()) | Err(_) => {}
-        }
+            Ok(()) => &saved,
+            // The fault may be in a group that was intact when it was read.
+            Err(_) => &FromStart,
+        };
         let (limits, _charge) = self.agent.read_limits();
-        let verified = repository.read_back(points, limits).await.map_err(|error| error.to_string())?;
+        let verified = repository.read_back(points, limits, positions).await.map_err(|error| error.to_string())?;
         let is_intact = |point: &&PointRef| verified.restorable.contains(&point.id);
         let Some(first_damaged) = points.iter().find(|point| !is_intact(point)) else { return Ok(None) };
         self.check_own_access().await?;
@@ -165,16 +202,30 @@ impl Session<'_> {
 
     async fn prune(&self, keep: Duration) -> Attempt {
         let (repository, now, (limits, _charge)) = (self.repository()?, self.now(), self.agent.read_limits());
-        let prune = repository.prune(PruneOptions { now, keep, dry_run: false, limits }, Arc::new(|_| {}));
+        let began = self.read(|catalog| self.resumable_since(catalog.progress().pruning.as_ref()));
+        if began.is_none() {
+            self.begin_pass(PassKind::Prune, now);
+        }
+        // An unfinished prune keeps its cutoff, and so the point that it was reading.
+        let began = began.as_ref().map_or(now, nanos);
+        let keep = keep.saturating_add(Duration::from_nanos(now.saturating_sub(began).max(0).unsigned_abs()));
+        let positions = SavedPositions { session: self, kind: PassKind::Prune };
+        let prune = repository.prune(PruneOptions { now, keep, dry_run: false, limits }, &positions, Arc::new(|_| {}));
         let schedule = self.state().schedule;
         let pruned = tokio::select! {
             biased;
             // An operator who corrects the retention must not have to wait for the deletion to finish.
-            () = self.until_state(|state| state.schedule != schedule) => return Ok(()),
+            () = self.until_state(|state| state.schedule != schedule) => {
+                self.update(|catalog| *catalog.pass_mut(PassKind::Prune) = None);
+                return Ok(());
+            }
             pruned = prune => pruned,
         };
-        if pruned.as_ref().is_err_and(|error| !matches!(error, Error::Store(_))) {
-            self.update(Catalog::request_verification);
+        if !matches!(pruned, Err(Error::Store(_))) {
+            self.update(|catalog| *catalog.pass_mut(PassKind::Prune) = None);
+            if pruned.is_err() {
+                self.update(Catalog::request_verification);
+            }
         }
         let pruned = pruned.map_err(|error| error.to_string())?;
         if pruned.objects > 0 {
@@ -190,6 +241,27 @@ impl Session<'_> {
     /// A time in the future is from a wrong clock, and must not suspend the schedule.
     fn age(&self, time: Option<Timestamp>) -> Duration {
         time.map_or(Duration::MAX, |time| Duration::from_nanos(self.now().abs_diff(nanos(&time))))
+    }
+}
+
+impl ReadPositions for SavedPositions<'_> {
+    fn load(&self, point_id: &str) -> Option<ReadBack> {
+        self.session.read(|catalog| {
+            let pass = match self.kind {
+                PassKind::Verify => &catalog.progress().verifying,
+                PassKind::Prune => &catalog.progress().pruning,
+            };
+            pass.as_ref()?.read.iter().find(|read| read.point_id == point_id).cloned()
+        })
+    }
+
+    fn save(&self, position: ReadBack) {
+        self.session.update(|catalog| {
+            let Some(pass) = catalog.pass_mut(self.kind) else { return };
+            pass.read.retain(|read| read.point_id != position.point_id);
+            pass.read.push(position);
+            pass.read.drain(..pass.read.len().saturating_sub(POSITIONS_MAX));
+        });
     }
 }
 

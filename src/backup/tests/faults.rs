@@ -1,6 +1,7 @@
 //! Tests of reading and verifying objects that are missing, corrupt, foreign, late or duplicated.
 
 use bristlecone_objects::{Fault, Operation};
+use bristlecone_proto::backup::ReadBack;
 
 use super::*;
 
@@ -177,6 +178,40 @@ async fn reading_back_keeps_to_its_rate() {
     let mut source = Source::new(None);
     let (points, began) = ([source.backup().await.1], tokio::time::Instant::now());
     let limits = ReadLimits { bytes_per_second: 10, ..ReadLimits::default() };
-    let verified = source.repository.read_back(&points, limits).await.unwrap();
+    let verified = source.repository.read_back(&points, limits, &FromStart).await.unwrap();
     assert_eq!((verified.restorable.len(), began.elapsed().as_secs()), (1, verified.bytes / 10));
+}
+
+#[derive(Default)]
+struct SavedPosition(parking_lot::Mutex<Option<ReadBack>>);
+
+impl ReadPositions for SavedPosition {
+    fn load(&self, point_id: &str) -> Option<ReadBack> {
+        self.0.lock().clone().filter(|position| position.point_id == point_id)
+    }
+
+    fn save(&self, position: ReadBack) {
+        *self.0.lock() = Some(position);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reading_back_continues_after_an_outage_and_skips_no_damage() {
+    let mut source = Source::new(None);
+    let (points, limits, saved) = ([source.backup().await.1], ReadLimits::default(), SavedPosition::default());
+    let whole = source.repository.read_back(&points, limits, &FromStart).await.unwrap();
+    let chunk = source.names(".chunk").pop().unwrap();
+    let (name, intact) = (chunk.clone(), source.blobs.objects()[&chunk].clone());
+    source.blobs.set_faults(move |it| (it.operation == Operation::Get && it.name == name).then_some(Fault::Fail));
+    assert!(matches!(source.repository.read_back(&points, limits, &saved).await, Err(Error::Store(_))));
+
+    source.blobs.set_faults(|_| None);
+    source.blobs.insert(&chunk, intact.slice(1..));
+    for _ in 0..2 {
+        assert!(source.repository.read_back(&points, limits, &saved).await.unwrap().restorable.is_empty());
+    }
+    source.blobs.insert(&chunk, intact);
+    let rest = source.repository.read_back(&points, limits, &saved).await.unwrap();
+    assert_eq!(rest.restorable, whole.restorable);
+    assert!(0 < rest.bytes && rest.bytes < whole.bytes, "{} of {}", rest.bytes, whole.bytes);
 }

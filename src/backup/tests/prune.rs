@@ -13,7 +13,7 @@ async fn prune(source: &Source, keep_hours: u64, dry_run: bool) -> Result<Pruned
         dry_run,
         limits: ReadLimits::default(),
     };
-    source.repository.prune(options, no_progress()).await
+    source.repository.prune(options, &FromStart, no_progress()).await
 }
 
 /// Takes three bases with two points each, a day apart, and lets another day pass.

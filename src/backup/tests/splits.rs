@@ -182,7 +182,7 @@ async fn the_whole_log_of_a_child_is_kept_while_a_kept_base_lacks_it() {
     for hours in [1, 0] {
         let (now, keep) = (source.clock.wall(), Duration::from_secs(hours * 3_600));
         let options = PruneOptions { now, keep, dry_run: false, limits: ReadLimits::default() };
-        source.repository.prune(options, no_progress()).await.unwrap();
+        source.repository.prune(options, &FromStart, no_progress()).await.unwrap();
         let kept = &points[points.len() - 1 - hours as usize..];
         assert_eq!(source.repository.all_points().await.unwrap(), kept);
         for point in kept {

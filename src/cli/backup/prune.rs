@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use bristlecone_backup::{Error, PruneOptions, Pruned, ReadLimits, format_time};
+use bristlecone_backup::{Error, FromStart, PruneOptions, Pruned, ReadLimits, format_time};
 use bristlecone_storage::runtime::{Clock, SystemClock};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let (bar, progress) = byte_progress(None)?;
     let options =
         PruneOptions { now: SystemClock.wall(), keep: args.keep, dry_run: args.dry_run, limits: ReadLimits::default() };
-    let pruned = repository.prune(options, progress).await;
+    let pruned = repository.prune(options, &FromStart, progress).await;
     bar.finish_and_clear();
     let context = if pruned.as_ref().is_err_and(Error::is_fault_in_backup) {
         "nothing was deleted, because the newest point is damaged; run `bristlecone backup run --full` first"

@@ -5,7 +5,7 @@ use bristlecone_backup::format_time;
 use bristlecone_engine::metadata::backup::{full_interval, verify_interval};
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::{BackupStatusRequest, BackupStatusResponse};
-use bristlecone_proto::backup::{BaseProgress, GroupProgress, PointSummary};
+use bristlecone_proto::backup::{BaseProgress, GroupProgress, Pass, PointSummary};
 use bristlecone_storage::state::keys::slot_of_key;
 use indicatif::{HumanBytes, HumanCount};
 use prost_types::Timestamp;
@@ -32,6 +32,9 @@ pub(super) struct StatusView {
     /// The periods that have usable restore points, oldest first.
     restorable: Vec<PeriodView>,
     last_verified: Option<String>,
+    /// How far an unfinished verification or prune has read its current base.
+    verifying: Option<ReadBackView>,
+    pruning: Option<ReadBackView>,
     newest_point: Option<String>,
     pub last_run: Option<PointView>,
     /// A requested run is not finished yet.
@@ -113,6 +116,18 @@ pub(super) async fn fetch(target: &Target) -> anyhow::Result<StatusView> {
     Ok(StatusView::new(admin.backup_status(BackupStatusRequest {}).await.map_err(rpc_error)?.into_inner()))
 }
 
+#[derive(Debug, Serialize)]
+struct ReadBackView {
+    intact_groups: usize,
+    groups: u32,
+}
+
+impl ReadBackView {
+    fn new(pass: Pass) -> Option<Self> {
+        pass.read.last().map(|read| Self { intact_groups: read.intact_groups.len(), groups: read.groups })
+    }
+}
+
 impl StatusView {
     pub fn new(response: BackupStatusResponse) -> Self {
         let BackupStatusResponse { state, nodes, warnings, now } = response;
@@ -140,6 +155,8 @@ impl StatusView {
             age_seconds: now.zip(current_as_of).map(|(now, then)| (now.seconds - then / SECOND).max(0)),
             restorable: periods.into_iter().map(period).collect(),
             last_verified: progress.verification.and_then(|verification| verification.finished).map(time),
+            verifying: progress.verifying.and_then(ReadBackView::new),
+            pruning: progress.pruning.and_then(ReadBackView::new),
             newest_point: progress.point.map(|point| point.id),
             last_run: progress.run_point.map(PointView::new),
             run_pending: state.requested_run > progress.finished_run.max(state.cancelled_run),
@@ -177,6 +194,9 @@ impl StatusView {
             None => "Restorable:  nothing".to_string(),
         });
         lines.push(format!("Last check:  {}", self.last_verified.as_deref().unwrap_or("none yet")));
+        for (label, pass) in [("Verifying:  ", &self.verifying), ("Pruning:    ", &self.pruning)] {
+            lines.extend(pass.iter().map(|it| format!("{label} {} of {} groups read", it.intact_groups, it.groups)));
+        }
         if let Some(run) = &self.last_run {
             lines.push(format!("Last run:    {} ({})", run.id, run.describe_size()));
         }

@@ -81,10 +81,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         };
         download = Some(Arc::new(opened.await.with_context(|| format!("cannot use the backups in {from}"))?));
     }
-    let spinner = ProgressBar::new_spinner().with_message("Reading all rows");
+    let spinner = ProgressBar::new_spinner().with_message("Reading the metadata");
     spinner.enable_steady_tick(Duration::from_millis(200));
     let shared = download.as_ref().map(Arc::clone);
-    let recovery = tasks.blocking(move || plan(disks, shared.as_deref())).await;
+    let shown = spinner.clone();
+    let recovery = tasks.blocking(move || plan(disks, shared.as_deref(), &|step| shown.set_message(step))).await;
     spinner.finish_and_clear();
     let recovery = recovery?;
     let report = recovery.report();
@@ -125,10 +126,10 @@ impl Args {
 }
 
 /// Works out what can be recovered. Must run on a blocking thread.
-fn plan(disks: Vec<Disk>, download: Option<&Download>) -> anyhow::Result<Recovery> {
-    let Some(download) = download else { return Recovery::plan(disks, None, SystemClock.wall()) };
+fn plan(disks: Vec<Disk>, download: Option<&Download>, progress: &dyn Fn(String)) -> anyhow::Result<Recovery> {
+    let Some(download) = download else { return Recovery::plan(disks, None, SystemClock.wall(), progress) };
     let load = |group: &GroupPlan| Handle::current().block_on(download.load(group, Arc::new(|_| ())));
-    Recovery::plan(disks, Some(Backup { plan: &download.plan, load: &load }), SystemClock.wall())
+    Recovery::plan(disks, Some(Backup { plan: &download.plan, load: &load }), SystemClock.wall(), progress)
 }
 
 async fn write(recovery: &Recovery, to: &Repository, tasks: &Tasks) -> anyhow::Result<PointRef> {

@@ -67,17 +67,23 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Reads all rows on the disks, and works out what can be recovered. Blocks on the disks.
+    /// Reads all rows on the disks, and works out what can be recovered. Blocks on the disks. `progress` receives a
+    /// description of each step as it begins.
     ///
     /// # Errors
     /// The disks are not from distinct nodes of one cluster, there is no readable metadata, or the backup cannot be
     /// read.
-    pub fn plan(disks: Vec<Disk>, backup: Option<Backup<'_>>, now: UnixNanos) -> anyhow::Result<Self> {
+    pub fn plan(
+        disks: Vec<Disk>,
+        backup: Option<Backup<'_>>,
+        now: UnixNanos,
+        progress: &dyn Fn(String),
+    ) -> anyhow::Result<Self> {
         let cluster_id = common_cluster(&disks)?;
         let warnings = disks.iter().flat_map(Disk::problems).collect();
         let mut recovered = Recovered { warnings, ..Recovered::default() };
         let meta = read_metadata(&mut recovered, &disks, backup)?;
-        read_shards(&mut recovered, &disks, backup, &meta)?;
+        read_shards(&mut recovered, &disks, backup, &meta, progress)?;
         let Recovered { mut rows, reach, positions, groups, warnings } = recovered;
         let cursors = || positions.iter().filter_map(|position| position.cursor);
         let feature_level = cursors().map(|cursor| cursor.feature_level).fold(meta.cluster.feature_level, u32::max);
@@ -85,7 +91,7 @@ impl Recovery {
         let latest = cursors().map(|cursor| cursor.time).fold(now, i64::max);
         let sequence_min = if planted!(SendSequenceReused) { 0 } else { latest.cast_unsigned() };
         let (backup, cluster) = (known_backup(&meta), meta.description());
-        let corrections = Reconciliation::new(&mut rows, meta, &reach, sequence_min).run(feature_level)?;
+        let corrections = Reconciliation::new(&mut rows, meta, &reach, sequence_min).run(feature_level, progress)?;
         let report = Report { cluster_id, groups, warnings, backup, corrections };
         Ok(Self { report, rows: Arc::new(rows), positions, feature_level, cluster, sequence_min, _disks: disks })
     }
@@ -181,6 +187,7 @@ fn read_shards(
     disks: &[Disk],
     backup: Option<Backup<'_>>,
     meta: &MetaView,
+    progress: &dyn Fn(String),
 ) -> anyhow::Result<()> {
     let mapped = meta.shards().map(|shard| {
         let Shard { group_id, generation, first_slot, end_slot, .. } = **shard;
@@ -192,7 +199,9 @@ fn read_shards(
     ids.extend(known.iter().map(|extent| extent.group_id));
     let replicas = recovered.read_groups(disks, &ids);
     known.extend(replicas.iter().map(|replica| replica.extent));
-    for shard in layout::shards(&known, meta.cluster.next_group_id) {
+    let shards = layout::shards(&known, meta.cluster.next_group_id);
+    for (number, shard) in (1..).zip(shards.iter().copied()) {
+        progress(format!("Reading shard {number} of {}", shards.len()));
         recovered.add_group(&replicas, backup, shard)?;
     }
     Ok(())

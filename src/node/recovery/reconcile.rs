@@ -98,21 +98,23 @@ impl<'a> Reconciliation<'a> {
     ///
     /// # Errors
     /// A store cannot be read.
-    pub fn run(mut self, feature_level: u32) -> anyhow::Result<Corrections> {
+    pub fn run(mut self, feature_level: u32, progress: &dyn Fn(String)) -> anyhow::Result<Corrections> {
         self.raise_feature_level(feature_level);
         self.lower_index_version();
         self.recreate_namespaces()?;
         // Receipts are compared with the senders' sequences, which the other corrections advance.
-        self.each_row(ENTITY_TABLE, Self::check_receipt)?;
-        self.each_row(ENTITY_TABLE, Self::check_schedule)?;
-        self.each_row(VISIBILITY_TABLE, Self::check_run)?;
+        let checking = |what| move |slot: Slot| progress(format!("Checking {what}: slot {} of {SLOTS}", slot + 1));
+        self.each_row(ENTITY_TABLE, Self::check_receipt, checking("messages"))?;
+        self.each_row(ENTITY_TABLE, Self::check_schedule, checking("schedules"))?;
+        self.each_row(VISIBILITY_TABLE, Self::check_run, checking("runs"))?;
         self.list_unanswered_operations();
         Ok(self.done)
     }
 
     /// Passes every row of a table to `visit`, which may change rows.
-    fn each_row(&mut self, table: u8, visit: fn(&mut Self, Key<'_>, Bytes) -> Result) -> Result {
+    fn each_row(&mut self, table: u8, visit: fn(&mut Self, Key<'_>, Bytes) -> Result, begin: impl Fn(Slot)) -> Result {
         for slot in 0..SLOTS {
+            begin(slot);
             let mut range = keys::table(slot, table);
             loop {
                 let page = self.rows.page(&range, Direction::Forward, PAGE)?;

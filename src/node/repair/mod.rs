@@ -8,7 +8,7 @@
 //! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
 //! | the damage is found | the old store | the scrub at startup, or the next comparison, finds it again |
-//! | `repair` says rebuilding | the old store, and maybe a partial replacement | the replacement is begun again |
+//! | `repair` says rebuilding | the old store, and maybe a partial replacement | its complete groups are kept |
 //! | a vote is raised | the same, with a higher vote | none needed: a higher vote is always safe |
 //! | `repair` says discarding | a complete replacement, and some of the old files | the old files are deleted |
 //! | `repair` says moving | the replacement's files, in either directory | the remaining files are moved |
@@ -81,7 +81,7 @@ impl Repairable {
     }
 }
 
-/// Completes any swap of stores, and opens the node's store. If that must be repaired, returns an empty replacement.
+/// Completes any swap of stores, and opens the node's store. If that must be repaired, returns its replacement.
 ///
 /// # Errors
 /// The store cannot be opened, and either is not corrupt or cannot be repaired.
@@ -100,10 +100,25 @@ pub(super) fn open_store(
         }
     }
     let record = dir.repair()?;
-    let failed = || format!("{}, and a replacement store cannot be created", record.reason);
-    files.remove_replacement().with_context(failed)?;
-    let replacement = files.create_replacement().with_context(failed)?;
+    let replacement = open_replacement(dir, &*files, &record)
+        .with_context(|| format!("{}, and a replacement store cannot be created", record.reason))?;
     Ok((replacement, Repairable { files, record }))
+}
+
+/// Opens the replacement that an earlier start has begun for the same repair, or else an empty one.
+fn open_replacement(dir: &DataDir, files: &dyn StoreFiles, record: &Repair) -> anyhow::Result<Arc<dyn StateStore>> {
+    if record.has_replacement {
+        match files.open_replacement() {
+            Ok(replacement) => return Ok(replacement),
+            Err(error) => tracing::warn!(%error, "cannot open the unfinished replacement store; starting over"),
+        }
+    }
+    // The record must not name a replacement that is partly deleted.
+    dir.write_repair(&Repair { has_replacement: false, ..record.clone() })?;
+    files.remove_replacement()?;
+    let replacement = files.open_replacement()?;
+    dir.write_repair(&Repair { has_replacement: true, ..record.clone() })?;
+    Ok(replacement)
 }
 
 /// Turns the error of a start into [`Restart`] if a repair would remedy it.
@@ -179,6 +194,7 @@ fn begin(dir: &DataDir, reason: &str, diverged: Vec<Divergence>) -> anyhow::Resu
         reason: reason.chars().take(REASON_CHARS_MAX).collect(),
         diverged,
         completed: dir.repair()?.completed,
+        has_replacement: false,
     };
     dir.write_repair(&record).with_context(|| format!("{reason}, and the repair cannot be recorded"))?;
     Ok(true)

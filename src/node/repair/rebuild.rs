@@ -43,7 +43,7 @@ const RETRY: RetryPolicy = RetryPolicy::exponential("repair_fetch", Duration::fr
 #[derive(Debug)]
 pub(crate) struct Repairer<'a> {
     pub config: &'a NodeConfig,
-    /// Its store is the empty replacement.
+    /// Its store is the replacement, which has the groups that earlier starts have completed.
     pub env: &'a Env,
     pub repairable: &'a Repairable,
     pub ports: &'a Ports,
@@ -57,7 +57,7 @@ pub(crate) struct Repairer<'a> {
 impl Repairer<'_> {
     /// Builds the replacement. The result is [`Restart`] on success, and otherwise the reason for stopping.
     pub async fn run(&self, raft: RaftEnv) -> anyhow::Error {
-        let Repairable { files, record } = self.repairable;
+        let record = &self.repairable.record;
         publish_history(record, self.env, &self.ports.health);
         let built = tokio::select! {
             biased;
@@ -68,7 +68,7 @@ impl Repairer<'_> {
             Ok(()) => self.commit().err().unwrap_or_else(|| Restart { reason: record.reason.clone() }.into()),
             Err(error) => {
                 // Free the space. If this fails, the next repair does it.
-                drop(files.remove_replacement());
+                drop(self.discard_replacement());
                 FatalError { message: format!("{}; {error:#}", record.reason), ..crate::flatten(&error) }.into()
             }
         }
@@ -111,6 +111,15 @@ impl Repairer<'_> {
         let completed = recent_repairs(record, now).into_iter().chain([now]).collect();
         let record = Repair { phase: Phase::Discarding.into(), completed, ..record.clone() };
         self.env.data_dir(self.config)?.write_repair(&record)
+    }
+
+    fn discard_replacement(&self) -> anyhow::Result<()> {
+        let dir = self.env.data_dir(self.config)?;
+        let record = dir.repair()?;
+        if record.has_replacement {
+            dir.write_repair(&Repair { has_replacement: false, ..record })?;
+        }
+        Ok(self.repairable.files.remove_replacement()?)
     }
 
     /// Ends the repair, and returns the advice for the operator. The next start uses the old store again, whose

@@ -32,17 +32,17 @@ pub trait StoreFiles: Debug + Send + Sync + 'static {
     /// The store is missing, corrupt or inaccessible.
     fn open_read_only(&self) -> state::Result<Arc<dyn StateStore>>;
 
-    /// Returns how many more bytes must be free to hold a replacement as large as the store.
+    /// Returns how many more bytes must be free for the replacement to become as large as the store.
     ///
     /// # Errors
     /// An I/O error.
     fn missing_bytes(&self) -> io::Result<u64>;
 
-    /// Creates an empty replacement. There must be none yet.
+    /// Opens the replacement, creating it if there is none.
     ///
     /// # Errors
-    /// An I/O error.
-    fn create_replacement(&self) -> state::Result<Arc<dyn StateStore>>;
+    /// It is corrupt or inaccessible.
+    fn open_replacement(&self) -> state::Result<Arc<dyn StateStore>>;
 
     /// Deletes the replacement, if there is one.
     ///
@@ -86,12 +86,12 @@ impl StoreFiles for RocksFiles {
     }
 
     fn missing_bytes(&self) -> io::Result<u64> {
-        let sizes = store_files(&self.dir)?.into_iter().map(|name| Ok(fs::metadata(self.dir.join(name))?.len()));
-        let (bytes, space) = (sizes.sum::<io::Result<u64>>()?, RealVfs.space(&self.dir)?);
+        let bytes = store_bytes(&self.dir)?.saturating_sub(store_bytes(&self.replacement())?);
+        let space = RealVfs.space(&self.dir)?;
         Ok(bytes.saturating_add(free_min(space)).saturating_sub(space.free))
     }
 
-    fn create_replacement(&self) -> state::Result<Arc<dyn StateStore>> {
+    fn open_replacement(&self) -> state::Result<Arc<dyn StateStore>> {
         Ok(Arc::new(RocksStore::open(&self.replacement(), self.options)?))
     }
 
@@ -125,6 +125,11 @@ impl StoreFiles for RocksFiles {
         }
         self.remove_replacement()
     }
+}
+
+/// Returns the size of a store. A file that is deleted meanwhile does not count.
+fn store_bytes(dir: &Path) -> io::Result<u64> {
+    Ok(store_files(dir)?.into_iter().flat_map(|name| fs::metadata(dir.join(name))).map(|file| file.len()).sum())
 }
 
 /// Returns the names of a store's files, beginning with `CURRENT`. That file is deleted first and moved last, so that

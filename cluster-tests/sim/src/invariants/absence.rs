@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::node::{CAPACITY, DATA, SimNode};
 use crate::rng::Rng;
-use crate::run::{is_formed, until};
+use crate::run::{is_formed, report_timeout, until};
 use crate::tenants::{self, Client, Tenant, call};
 use crate::world::World;
 use crate::{nemesis, script};
@@ -38,7 +38,7 @@ struct Load {
 /// Runs an absence that misses little, and one that misses more than the disks can hold. Ends early on a violation.
 pub async fn run(world: &Arc<World>) -> Option<()> {
     let mut rng = Rng::of(world.options.seed, "absences");
-    until(world, || is_formed(world)).await.then_some(())?;
+    wait_formed(world).await?;
     let mut client = Client { world: Arc::clone(world), rng: Rng::of(world.options.seed, "absence load") };
     let tenant = tenants::register(&mut client, "absence".into()).await?;
     let mut load = Load { client, tenant, started: 0 };
@@ -68,7 +68,7 @@ async fn be_absent(
     snapshots_max: u64,
 ) -> Option<()> {
     let world = &Arc::clone(&load.client.world);
-    until(world, || is_formed(world)).await.then_some(())?;
+    wait_formed(world).await?;
     world.crash(absent, false);
     let before = installed_snapshots(world);
     load.write(bytes, length).await?;
@@ -96,6 +96,14 @@ async fn be_absent(
     }
     world.counters.count("long absence");
     Some(())
+}
+
+async fn wait_formed(world: &World) -> Option<()> {
+    let is_formed = until(world, || is_formed(world)).await;
+    if !is_formed {
+        report_timeout(world, "absence: the cluster did not become healthy");
+    }
+    is_formed.then_some(())
 }
 
 impl Load {

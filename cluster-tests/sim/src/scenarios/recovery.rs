@@ -131,7 +131,7 @@ async fn recover(cluster: &TestCluster, survivor: &SimNode) -> anyhow::Result<Re
     let (vfs, store): (Arc<dyn Vfs>, Arc<dyn StateStore>) = (Arc::new(survivor.disk.clone()), survivor.store());
     let before = survivor.disk.last_change();
     let recovery =
-        Recovery::plan(vec![Disk::open(&vfs, Path::new(DATA), |_| Ok(store))?], None, survivor.clock.wall())?;
+        Recovery::plan(vec![Disk::open(&vfs, Path::new(DATA), |_| Ok(store))?], None, survivor.clock.wall(), &drop)?;
     let repository = backups::repository(&cluster.world, &recovery.report().cluster_id)?;
     let point = recovery.write(&repository, &Tasks::single_threaded(), &backups::no_progress()).await?;
     ensure!(survivor.disk.last_change() == before, "violated: recovery: the surviving disk was changed");
