@@ -33,7 +33,7 @@ has_network_namespaces() { has unshare && has ip && unshare --net --mount true 2
 
 need_root() {
   [ "$(id -u)" = 0 ] && need_program ip iproute2 && need_program mkfs.ext4 e2fsprogs && has nsenter &&
-    has_network_namespaces && losetup --find >/dev/null
+    has fsfreeze && has_network_namespaces && losetup --find >/dev/null
 }
 
 need_cgroups() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 
 use crate::node::free_port;
-use crate::scrape::get;
+use crate::scrape::get_at;
 use crate::secure::TlsClient;
 use crate::{Cluster, needs, until};
 
@@ -17,8 +17,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Balancer {
     /// The address for clients.
     pub address: String,
-    /// The port of each node's probes, in the order of the nodes' numbers.
-    probe_ports: Vec<u16>,
+    /// The host and port of each node's probes, in the order of the nodes' numbers.
+    probes: Vec<(String, u16)>,
     _process: Child,
 }
 
@@ -30,8 +30,10 @@ impl Balancer {
         let (settings, _) = EXAMPLE.split_once("    server node1").expect("the example ends with its servers");
         let mut config = settings.replace("bind :7233", &format!("bind {address}"));
         assert!(!config.contains("bind :"), "the address was not replaced: {config}");
-        let probe_ports: Vec<u16> = cluster.numbers().iter().map(|_| free_port()).collect();
-        for (number, port) in (1..).zip(&probe_ports) {
+        let numbers = cluster.numbers();
+        let probe = |number| (cluster.node(number).location.host().to_owned(), free_port());
+        let probes: Vec<_> = numbers.into_iter().map(probe).collect();
+        for (number, (_, port)) in (1..).zip(&probes) {
             config += &format!("    server node{number} {} port {port}\n", cluster.address(number));
             let flags = &mut cluster.node(number).flags;
             flags.extend([format!("--metrics-port={port}"), "--shutdown-delay=1s".to_owned()]);
@@ -41,11 +43,12 @@ impl Balancer {
         std::fs::write(&path, config).expect("write to the temporary directory");
         let mut haproxy = Command::from(needs::program("haproxy", "haproxy"));
         let process = haproxy.args(["-q", "-db", "-f"]).arg(path).kill_on_drop(true).spawn().expect("run haproxy");
-        Self { address, probe_ports, _process: process }
+        Self { address, probes, _process: process }
     }
 
     /// Waits until a node passes the balancer's check.
     pub async fn wait_ready(&self, number: usize) {
-        until("readiness", READY_TIMEOUT, || get(self.probe_ports[number - 1], "/readyz")).await;
+        let (host, port) = &self.probes[number - 1];
+        until("readiness", READY_TIMEOUT, || get_at(host, *port, "/readyz")).await;
     }
 }

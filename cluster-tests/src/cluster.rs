@@ -16,7 +16,7 @@ use bristlecone_proto::record::member::State;
 use bristlecone_storage::state::keys::slot_of;
 use tonic::transport::Channel;
 
-use crate::disk::Disk;
+use crate::disk::{self, Disk};
 use crate::needs;
 use crate::network::Network;
 use crate::node::{Location, Node, StartMode, free_port, server_binary};
@@ -69,12 +69,19 @@ impl Cluster {
     /// Creates `count` local nodes with API TLS, node TLS and authorization, without starting them. The harness calls
     /// them with the admin's certificate.
     pub fn secured(name: &str, count: usize) -> Self {
-        let mut cluster = Self::unstarted(name, count);
-        let certs = cluster.certs.insert(Certs::init(cluster.dir.join("certs")));
-        for node in &mut cluster.nodes {
+        Self::unstarted(name, count).secure()
+    }
+
+    /// Gives an unstarted cluster the settings of [`Cluster::secured`].
+    #[must_use]
+    pub fn secure(mut self) -> Self {
+        let hosts = self.nodes.iter().filter(|node| node.location.namespace.is_some());
+        let hosts: Vec<&str> = hosts.map(|node| node.location.host()).collect();
+        let certs = self.certs.insert(Certs::init_for(self.dir.join("certs"), &hosts));
+        for node in &mut self.nodes {
             certs.secure(node);
         }
-        cluster
+        self
     }
 
     /// Returns the files of a cluster created by [`Cluster::secured`]. Panics for any other cluster.
@@ -93,8 +100,13 @@ impl Cluster {
 
     /// Creates `count` nodes without starting them. Each gets its own network namespace and file system. Needs root.
     pub fn on_machines(name: &str, count: usize) -> Self {
+        Self::on_machines_with(name, count, disk::SIZE)
+    }
+
+    /// Like [`Cluster::on_machines`], with disks of `disk_bytes`.
+    pub fn on_machines_with(name: &str, count: usize, disk_bytes: u64) -> Self {
         needs::assert_declared("root");
-        Self::try_on_machines(name, count).expect("give each node a network namespace and a file system")
+        Self::try_with_disks(name, count, disk_bytes).expect("give each node a network namespace and a file system")
     }
 
     /// Like [`Cluster::on_machines`], for a test that injects no network or disk fault and can also run without root.
@@ -102,10 +114,14 @@ impl Cluster {
     /// # Errors
     /// Fails if the host lacks the required privileges, tools or kernel features.
     pub fn try_on_machines(name: &str, count: usize) -> anyhow::Result<Self> {
+        Self::try_with_disks(name, count, disk::SIZE)
+    }
+
+    fn try_with_disks(name: &str, count: usize, disk_bytes: u64) -> anyhow::Result<Self> {
         let mut cluster = Self::empty(name);
         cluster.network = Some(Network::new(MACHINES_MAX)?);
         for _ in 0..count {
-            cluster.create_next()?;
+            cluster.create_next(disk_bytes)?;
         }
         Ok(cluster)
     }
@@ -121,17 +137,17 @@ impl Cluster {
     /// The first node bootstraps the cluster; later ones join it.
     pub fn add(&mut self) -> usize {
         let forgotten = self.forgotten.pop().inspect(|number| self.replace(*number));
-        let number = forgotten.unwrap_or_else(|| self.create_next().expect("create a node"));
+        let number = forgotten.unwrap_or_else(|| self.create_next(disk::SIZE).expect("create a node"));
         self.node(number).start().expect("start the node");
         number
     }
 
-    fn create_next(&mut self) -> anyhow::Result<usize> {
+    fn create_next(&mut self, disk_bytes: u64) -> anyhow::Result<usize> {
         let location =
             self.network.as_ref().map_or_else(Location::local, |network| network.location(self.nodes.len() + 1));
         let number = self.create(location, self.next_start_mode());
         if self.network.is_some() {
-            self.node(number).try_mount_disk(crate::disk::SIZE)?;
+            self.node(number).try_mount_disk(disk_bytes)?;
         }
         Ok(number)
     }
@@ -250,8 +266,7 @@ impl Cluster {
     /// Returns the `host:port` of a node's HTTP port.
     pub fn http_address(&self, number: usize) -> String {
         let node = &self.nodes[number - 1];
-        let host = node.location.api.rsplit_once(':').map_or("", |(host, _)| host);
-        format!("{host}:{}", node.http_port)
+        format!("{}:{}", node.location.host(), node.http_port)
     }
 
     /// Returns the API addresses of all nodes except forgotten ones.

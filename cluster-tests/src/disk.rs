@@ -30,6 +30,16 @@ pub struct Disk {
     pub dir: PathBuf,
 }
 
+/// A file system on which every write hangs. Drop this before the node, which cannot be killed until then.
+#[derive(Debug)]
+pub struct Frozen(PathBuf);
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        drop(run("fsfreeze", &["--unfreeze".as_ref(), self.0.as_ref()]));
+    }
+}
+
 impl Disk {
     /// Creates a file system of `bytes` in an image file next to `dir` and mounts it at `dir`.
     ///
@@ -66,6 +76,20 @@ impl Disk {
         for step in [64 << 20, 1 << 20, 4 << 10] {
             while fallocate(&file, FallocateFlags::empty(), file.metadata().expect("open").len(), step).is_ok() {}
         }
+    }
+
+    /// Allocates all free space but `bytes`.
+    pub fn fill_but(&self, bytes: u64) {
+        let kept = self.dir.join("kept-free");
+        fallocate(File::create(&kept).expect("create a file"), FallocateFlags::empty(), 0, bytes).expect("allocated");
+        self.fill();
+        fs::remove_file(kept).expect("remove the file");
+    }
+
+    /// Makes every write hang.
+    pub fn freeze(&self) -> Frozen {
+        run("fsfreeze", &["--freeze".as_ref(), self.dir.as_ref()]).expect("freeze the file system");
+        Frozen(self.dir.clone())
     }
 
     /// Undoes [`Disk::fill`].

@@ -109,7 +109,7 @@ impl Network {
     fn build(&self) -> anyhow::Result<()> {
         let bridge = &self.tag;
         ip(&["link", "add", bridge, "type", "bridge"])?;
-        ip(&["addr", "add", &format!("{}.254/24", self.subnet), "dev", bridge])?;
+        ip(&["addr", "add", &format!("{}/24", self.host_address()), "dev", bridge])?;
         ip(&["link", "set", bridge, "up"])?;
         for node in 1..=self.count {
             let (namespace, outer) = (self.namespace(node), format!("{}v{node}", self.tag));
@@ -133,6 +133,11 @@ impl Network {
         }
     }
 
+    /// Returns the address at which the nodes reach this process.
+    pub fn host_address(&self) -> String {
+        self.address(254)
+    }
+
     /// Partitions a node from all other nodes.
     pub fn cut(&self, node: usize) {
         self.blackhole_both_ways(node, "add");
@@ -141,6 +146,16 @@ impl Network {
     /// Undoes [`Network::cut`].
     pub fn heal(&self, node: usize) {
         self.blackhole_both_ways(node, "del");
+    }
+
+    /// Drops the packets between two nodes, which both still reach all others.
+    pub fn cut_link(&self, one: usize, other: usize) {
+        self.blackhole_link(one, other, "add");
+    }
+
+    /// Undoes [`Network::cut_link`].
+    pub fn heal_link(&self, one: usize, other: usize) {
+        self.blackhole_link(one, other, "del");
     }
 
     /// Drops all packets from a node to the other nodes. Packets in the opposite direction still arrive.
@@ -226,11 +241,15 @@ impl Network {
 
     fn blackhole_both_ways(&self, node: usize, verb: &str) {
         for other in (1..=self.count).filter(|other| *other != node) {
-            for (from, to) in [(node, other), (other, node)] {
-                let route = format!("{}/32", self.address(to));
-                let changed = ip(&["-n", &self.namespace(from), "route", verb, "blackhole", &route]);
-                changed.expect("change a route");
-            }
+            self.blackhole_link(node, other, verb);
+        }
+    }
+
+    fn blackhole_link(&self, one: usize, other: usize, verb: &str) {
+        for (from, to) in [(one, other), (other, one)] {
+            let route = format!("{}/32", self.address(to));
+            let changed = ip(&["-n", &self.namespace(from), "route", verb, "blackhole", &route]);
+            changed.expect("change a route");
         }
     }
 

@@ -39,6 +39,11 @@ impl Location {
             namespace: None,
         }
     }
+
+    /// Returns the host of the API address.
+    pub fn host(&self) -> &str {
+        self.api.rsplit_once(':').map_or("", |(host, _)| host)
+    }
 }
 
 /// What a node does when it starts with an empty data directory.

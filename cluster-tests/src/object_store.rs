@@ -19,6 +19,7 @@ use tokio::net::TcpStream;
 
 use self::gateway::{Gateway, Mode};
 use crate::Node;
+use crate::network::Network;
 
 /// The bucket or container that every server has.
 pub const BUCKET: &str = "bucket";
@@ -30,6 +31,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct ObjectStore {
     dir: PathBuf,
+    /// The address at which clients reach a server.
+    host: String,
     /// The URI of the bucket or directory, without a trailing slash.
     root: String,
     variables: Vec<(String, String)>,
@@ -50,7 +53,14 @@ impl ObjectStore {
 
     /// Starts an S3 server behind https with a private CA. Takes about 3 s.
     pub async fn s3() -> Self {
-        seaweed::s3().await
+        seaweed::s3(Self::empty("s3")).await
+    }
+
+    /// Like [`ObjectStore::s3`], for nodes in the namespaces of `network`.
+    pub async fn s3_in(network: &Network) -> Self {
+        let mut store = Self::empty("s3");
+        store.host = network.host_address();
+        seaweed::s3(store).await
     }
 
     /// Starts a server for the requests that our client sends to Google Cloud Storage. It does not authenticate them.
@@ -129,14 +139,14 @@ impl ObjectStore {
     fn empty(name: &str) -> Self {
         let dir = std::env::temp_dir().join(format!("bristlecone-{name}-store-{:08x}", rand::random::<u32>()));
         fs::create_dir_all(&dir).expect("write to the temporary directory");
-        Self { dir, root: String::new(), variables: Vec::new(), server: None }
+        Self { dir, host: "127.0.0.1".into(), root: String::new(), variables: Vec::new(), server: None }
     }
 
     /// Starts the server, and a gateway to its `port`. Returns the gateway's URL.
     fn serve(&mut self, mut command: Command, port: u16, ca_file: Option<&Path>) -> String {
         let log = File::create(self.dir.join("log")).expect("create the log");
         command.current_dir(&self.dir).stdin(Stdio::null()).stdout(log.try_clone().expect("a handle")).stderr(log);
-        let gateway = Gateway::start(port, ca_file);
+        let gateway = Gateway::start(&self.host, port, ca_file);
         let url = gateway.url.clone();
         self.server = Some((command.spawn().expect("start the object store"), gateway));
         url

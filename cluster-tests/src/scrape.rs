@@ -9,7 +9,11 @@ use tokio::net::TcpStream;
 /// # Errors
 /// Fails if the connection fails or the status is not 200.
 pub async fn get(port: u16, path: &str) -> anyhow::Result<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
+    get_at("127.0.0.1", port, path).await
+}
+
+pub(crate) async fn get_at(host: &str, port: u16, path: &str) -> anyhow::Result<String> {
+    let mut stream = TcpStream::connect((host, port)).await?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;

@@ -47,8 +47,13 @@ pub struct TlsClient {
 impl Certs {
     /// Runs `cert init`.
     pub fn init(dir: PathBuf) -> Self {
+        Self::init_for(dir, &[])
+    }
+
+    /// Like [`Certs::init`], for nodes that are also reached at `hosts`.
+    pub fn init_for(dir: PathBuf, hosts: &[&str]) -> Self {
         let certs = Self { dir };
-        certs.run(&["init"]);
+        certs.run(&Vec::from_iter(["init"].into_iter().chain(hosts.iter().flat_map(|host| ["--host", host]))));
         certs
     }
 

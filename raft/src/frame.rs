@@ -108,6 +108,9 @@ pub(crate) struct VoteResponse {
     pub last: Option<record::LogId>,
     #[prost(bool, tag = "3")]
     pub granted: bool,
+    /// See `cold_start.rs`.
+    #[prost(bool, tag = "4")]
+    pub is_cold: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -139,6 +142,9 @@ pub(crate) struct SnapshotOpen {
     pub state: Option<record::GroupState>,
     #[prost(message, optional, tag = "4")]
     pub extent: Option<record::Extent>,
+    /// The group's share of the sender's store, or 0 if it is unknown.
+    #[prost(uint64, tag = "5")]
+    pub estimated_bytes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]

@@ -38,6 +38,7 @@ use crate::heartbeat::LeaderContact;
 use crate::network::Link;
 use crate::shared::Shared;
 use crate::sleep::Sleep;
+use crate::stalls::{STALL_MIN, Stalls};
 use crate::state_machine::StateMachine;
 use crate::types::{self, CommittedLeaderId, Outcome, TypeConfig};
 use crate::{GroupId, NodeId, PAYLOAD_MAX};
@@ -65,6 +66,7 @@ pub(crate) struct Inner {
     pub last_attempted_epoch: Mutex<EpochId>,
     pub leader_contact: LeaderContact,
     pub sleep: Sleep,
+    pub stalls: Stalls,
     pub gate: Gate,
     /// The highest index that backups allow to be purged.
     pub kept_for_backup: AtomicU64,
@@ -324,12 +326,16 @@ impl Group {
         suspended.retain(|node| membership.get_node(node).is_some());
         let is_joint = membership.get_joint_config().len() > 1;
         let joint_configs = if is_joint { types::membership_to(None, membership).configs } else { Vec::new() };
+        let (term, last_index) = (metrics.current_term, metrics.last_log_index.unwrap_or(0));
+        let stall_min = STALL_MIN + self.if_starved(self.inner.config.starved_commit_delay);
         record::GroupStatus {
+            stalled_ms: self.inner.stalls.observe(term, last_index, &matched, stall_min),
+            refuses_entries: self.inner.refuses_entries.load(Ordering::Relaxed) && metrics.state != ServerState::Leader,
             group_id: self.id(),
-            term: metrics.current_term,
+            term,
             leader: metrics.current_leader.unwrap_or(0),
             role: self.role(metrics.state),
-            last_index: metrics.last_log_index.unwrap_or(0),
+            last_index,
             applied_index: applied.index(),
             purged_index: metrics.purged.map_or(0, |id| id.index),
             voters: membership.voter_ids().collect(),

@@ -50,6 +50,7 @@ use crate::shared::{AppliedState, Shared, group_rows, slots};
 use crate::sleep::Sleep;
 use crate::snapshot::Snapshots;
 use crate::split::open_children;
+use crate::stalls::Stalls;
 use crate::state_machine::StateMachine;
 use crate::tombstone;
 use crate::transport::Transport;
@@ -415,6 +416,7 @@ impl Node {
                 last_attempted_epoch: Mutex::new(EpochId { term: 0, restart: 0 }),
                 leader_contact: LeaderContact::new(),
                 sleep: Sleep::new(Arc::clone(&self.ticker)),
+                stalls: Stalls::default(),
                 gate: Gate::default(),
                 kept_for_backup: AtomicU64::new(u64::MAX),
                 suspended: AtomicBool::new(false),

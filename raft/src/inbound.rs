@@ -101,6 +101,7 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     };
     if higher_vote.is_none() {
         group.inner.leader_contact.append.record();
+        group.inner.link.cold_start.end();
         group.inner.shared.set_needed_after(head.needed_after);
     }
     Ok(frame::response(&AppendResponse { outcome, vote: higher_vote.as_ref().map(types::vote_to) }))
@@ -136,7 +137,7 @@ async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
     // As with openraft's lease, only the leader that this replica follows can waive it.
     let is_transfer = leadership_transfer_from.is_some() && leadership_transfer_from == vote;
     if is_unfit || (!is_transfer && group.has_sleeping_leader()) {
-        let response = frame::VoteResponse { vote: vote.as_ref().map(types::vote_to), last, granted: false };
+        let response = frame::VoteResponse { vote: vote.as_ref().map(types::vote_to), last, ..Default::default() };
         return Ok(frame::response(&response));
     }
     let request = VoteRequest { vote: candidate, last_log_id, leadership_transfer_from };
@@ -147,6 +148,7 @@ async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
         vote: Some(types::vote_to(&response.vote)),
         last: response.last_log_id.as_ref().map(types::log_id_to),
         granted: response.vote_granted,
+        is_cold: group.inner.link.cold_start.is_cold(candidate.leader_id.term),
     }))
 }
 

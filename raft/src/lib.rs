@@ -13,6 +13,7 @@
 
 #![forbid(unsafe_code)]
 
+mod cold_start;
 mod config;
 mod cursor;
 mod entry;
@@ -44,6 +45,7 @@ mod snapshot_export;
 mod snapshot_send;
 mod snapshot_throttle;
 mod split;
+mod stalls;
 mod state_machine;
 mod tombstone;
 mod transport;

@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use crate::NodeId;
+use crate::cold_start::{ColdStart, SKIPPED_TERMS};
 use crate::config::{RaftConfig, replication_time};
 use crate::frame::{self, AppendHead, AppendResponse, Kind, Status, Suspension, TransferRequest, TransferResponse};
 use crate::pacing::{LastStall, Pace};
@@ -38,7 +39,7 @@ use crate::shared::Shared;
 use crate::snapshot::{SnapshotData, Snapshots};
 use crate::tombstone;
 use crate::transport::{Lane, Transport, TransportError};
-use crate::types::{self, LogId, Member, TypeConfig, Vote};
+use crate::types::{self, LeaderId, LogId, Member, TypeConfig, Vote};
 
 /// With this many doublings, appends get through at 128 KB per second.
 const DOUBLINGS_MAX: u32 = 5;
@@ -54,6 +55,7 @@ pub(crate) struct Link {
     pub snapshots: Arc<Snapshots>,
     pub config: RaftConfig,
     pub last_stall: LastStall,
+    pub cold_start: ColdStart,
     /// The snapshots that are being sent, by receiver.
     pub sending: Mutex<BTreeMap<NodeId, record::SnapshotProgress>>,
     log: Log,
@@ -120,6 +122,7 @@ impl Link {
     ) -> Self {
         Self {
             me,
+            cold_start: ColdStart::new(&log, shared.group),
             shared,
             transport,
             snapshots,
@@ -150,6 +153,7 @@ impl Link {
 
     /// Resets a replica's state for a new replication task. The old state may belong to an earlier membership.
     fn new_peer(&self, to: NodeId) -> Arc<Peer> {
+        self.cold_start.end();
         let peer = Arc::new(Peer::default());
         self.peers.lock().insert(to, peer.clone());
         peer
@@ -350,6 +354,14 @@ impl Client {
         let vote = response.vote.as_ref().ok_or_else(|| status_error(self.to, Status::Malformed))?;
         if planted!(TermResumed) && types::vote_from(vote).leader_id == rpc.vote.leader_id {
             return Ok(VoteResponse::new(rpc.vote, None, true));
+        }
+        let term = rpc.vote.leader_id.term;
+        let voters = || self.link.shared.with_applied(|applied| applied.membership.membership().voter_ids().count());
+        let is_cold_grant = kind == Kind::PreVote && response.granted && response.is_cold;
+        if is_cold_grant && self.link.cold_start.must_skip(term, self.to, voters()) {
+            // openraft adopts the vote in a rejection, and campaigns again.
+            let leader_id = LeaderId { term: term + SKIPPED_TERMS, node_id: self.to };
+            return Ok(VoteResponse::new(Vote { leader_id, committed: false }, None, false));
         }
         Ok(VoteResponse::new(types::vote_from(vote), response.last.as_ref().map(types::log_id_from), response.granted))
     }

@@ -82,7 +82,8 @@ impl RoundTrip {
         }
     }
 
-    pub(crate) fn is_lan(self) -> bool {
+    /// Returns whether the delay is too short to affect any timeout.
+    pub fn is_lan(self) -> bool {
         self.0.is_zero()
     }
 

@@ -44,8 +44,10 @@ use crate::types::{self, SnapshotMeta, Vote};
 const FILES_MAX: usize = 4096;
 /// An incoming transfer that has been idle for this long may be evicted by another one.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Disk space that must remain free after an export: this many bytes, or 5% of the disk if that is less.
+/// A disk's reserve: this many bytes, or 5% of the disk if that is less.
 const FREE_BYTES_MIN: u64 = 1 << 30;
+/// An export stops if less than this is free, or less than a quarter of a small disk's reserve.
+const EXPORT_FREE_BYTES_MIN: u64 = 8 << 20;
 
 /// The content of a snapshot, as passed through openraft.
 #[derive(Debug)]
@@ -196,7 +198,10 @@ impl Snapshots {
 
     /// Exports all of the group's current rows to files.
     pub async fn export(&self, shared: &Arc<Shared>) -> Result<Files, Error> {
-        self.require_disk_space(shared.group, self.estimate_bytes(shared)?)?;
+        let bytes = self.estimate_bytes(shared)?;
+        if self.room_to_export(shared.group)? < bytes {
+            return Err(Error::NoRoom);
+        }
         let files = self.export_from(shared.store.clone(), shared.group).await?;
         shared.require_holds(files.applied.extent)?;
         Ok(files)
@@ -215,16 +220,19 @@ impl Snapshots {
         self.tasks.blocking(export).await
     }
 
-    /// Fails if exporting `bytes` would fill the disk. A full disk would stop this node, and each later leader would
-    /// then attempt the same export and stop too.
-    pub fn require_disk_space(&self, group: GroupId, bytes: u64) -> Result<(), Error> {
-        let space = self.vfs.space(&self.staging);
-        let space = space.map_err(staging_error)?;
-        if space.free < bytes.saturating_add(free_min(space)) {
-            tracing::warn!(group, mib = bytes >> 20, "not enough disk space to export a snapshot");
+    /// Returns how many bytes an export may write now. It may use the reserve, because moving a replica away is what
+    /// frees a full disk. It leaves most of the space to the log, whose failure would stop this node.
+    pub fn room_to_export(&self, group: GroupId) -> Result<u64, Error> {
+        let space = self.vfs.space(&self.staging).map_err(staging_error)?;
+        let needed = match planted!(ExportNeedsReserve) {
+            true => free_min(space),
+            false => EXPORT_FREE_BYTES_MIN.min(free_min(space) / 4),
+        };
+        if space.free < needed {
+            tracing::warn!(group, free_mib = space.free >> 20, "not enough disk space to export a snapshot");
             return Err(Error::Busy("not enough disk space to export a snapshot".to_string()));
         }
-        Ok(())
+        Ok(space.free / 4)
     }
 
     /// Estimates the size of the group's rows on disk.
@@ -247,6 +255,7 @@ impl Snapshots {
         let state = open.state.as_ref().ok_or("no state")?;
         let applied = AppliedState::from_records(state, open.extent).ok_or("state cannot be decoded")?;
         self.require_free(group, &applied)?;
+        self.require_room_to_receive(open.estimated_bytes)?;
         let mut incoming = self.incoming.lock();
         let now = Instant::now();
         if let Ok(repeated) = find(&mut incoming, group, open.transfer) {
@@ -266,6 +275,19 @@ impl Snapshots {
         let opened = Incoming { transfer, vote, applied, files, has_more_files, at, crc: 0, staging, touched, writing };
         incoming.insert(group, opened);
         Ok(())
+    }
+
+    /// Fails if a snapshot clearly does not fit, so that it does not fill the disk again and again. Its size may be half
+    /// of the estimate, which includes the sender's garbage.
+    fn require_room_to_receive(&self, estimated_bytes: u64) -> Result<(), String> {
+        if estimated_bytes == 0 {
+            return Ok(());
+        }
+        let space = self.vfs.space(&self.staging).map_err(|error| error.to_string())?;
+        match (estimated_bytes.saturating_add(free_min(space)) / 2).saturating_sub(space.free) {
+            0 => Ok(()),
+            missing => Err(format!("the receiver needs {} MiB more free disk space", missing.div_ceil(1 << 20))),
+        }
     }
 
     /// Writes the next chunk. Chunks must arrive in order, but may be repeated.

@@ -98,7 +98,7 @@ async fn run(
                 view = shared.store.view();
             }
             let bytes = (total / GROWTH_DIVISOR).max(bytes_min).min(FILE_BYTES_MAX);
-            snapshots.require_disk_space(group, bytes)?;
+            let bytes = bytes.min(snapshots.room_to_export(group)?);
             let part = SnapshotPart { directory: &staging.path, number, bytes };
             let (file, rest) = view.export_part(&range, part).map_err(Error::storage)?;
             shared.require_holds(extent)?;

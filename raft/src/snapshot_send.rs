@@ -90,8 +90,11 @@ async fn try_send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Error> {
     let group = link.shared.group;
     // Reserve capacity at the receiver first, so that the export is not wasted. Try only once: a receiver that is down
     // must not occupy the permit.
-    let reservation = frame::request(Kind::SnapshotOpen, group, &open_message(0, &vote, &link.shared.applied()));
-    let reserved = call(link, to, reservation.clone(), link.config.snapshot_chunk_timeout).await;
+    let open = open_message(0, &vote, &link.shared.applied());
+    let reservation = frame::request(Kind::SnapshotOpen, group, &open);
+    let sized = SnapshotOpen { estimated_bytes: link.snapshots.estimate_bytes(&link.shared)?, ..open };
+    let sized = frame::request(Kind::SnapshotOpen, group, &sized);
+    let reserved = call(link, to, sized, link.config.snapshot_chunk_timeout).await;
     accepted(to, reserved)?;
     let mut transfer = Transfer::new(link, to, link.snapshots.new_transfer_id());
     let export = renewing(link, to, &reservation, Export::open(link)).await?;
@@ -242,7 +245,7 @@ async fn read(link: &Link, file: Arc<dyn VfsFile>, offset: u64, len: u64) -> Res
 
 fn open_message(transfer: u64, vote: &Vote, applied: &AppliedState) -> SnapshotOpen {
     let (vote, state) = (Some(types::vote_to(vote)), Some(applied.to_record()));
-    SnapshotOpen { transfer, vote, state, extent: applied.extent }
+    SnapshotOpen { transfer, vote, state, extent: applied.extent, estimated_bytes: 0 }
 }
 
 fn head(file: &SnapshotFile) -> SnapshotFileHead {

@@ -36,7 +36,7 @@ use tokio::time::Instant;
 
 pub use comparison::Comparison;
 pub use level_lock::LocalLevels;
-pub use reports::Reports;
+pub use reports::{RETURN_GRACE, Reports};
 
 /// How long a leadership transfer waits for the shard to commit its last batch.
 const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -252,6 +252,11 @@ impl ClusterControl {
             file_problems: Some(self.health.file_problems()),
             cores: info.cores,
             transfer_targets: self.transfer_targets.lock().clone(),
+            relays: members().filter_map(|node| Some((node, self.router.peers().relay_to(node)?))).collect(),
+            disk_hung_ms: self.health.disk_hung_for().map_or(0, |time| time.as_secs() * 1_000),
+            delay_ms: u64::try_from(clocks.stall_detector.median_delay().as_millis()).unwrap_or(u64::MAX),
+            working_bytes: disk.working_bytes(),
+            disk_full_in_seconds: disk.time_until_full().map(|time| time.as_secs()),
         };
         let groups: Vec<GroupStatus> = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let mut shards: Vec<_> =

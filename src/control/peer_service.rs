@@ -206,6 +206,7 @@ impl PeerService {
     fn handle_notice(&self, from: u64, kind: notice::Kind) {
         match kind {
             notice::Kind::Clock(mut reading) => {
+                self.router.peers().record_announcement(from, &reading);
                 self.queues.note_stop_phase(from, reading.stop_phase());
                 let age = self.router.peers().round_trip_to(from).allowance(Wait::ClockReading);
                 reading.wall = reading.wall.saturating_add(i64::try_from(age.as_nanos()).unwrap_or(0));

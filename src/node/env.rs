@@ -62,6 +62,8 @@ pub struct Tuning {
     pub log: LogOptions,
     /// Settings of the Raft groups.
     pub raft: RaftConfig,
+    /// Whether a node reaches a peer through another one if it cannot connect to it.
+    pub uses_relays: bool,
 }
 
 /// The operating system's randomness.

@@ -121,6 +121,7 @@ async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, t
             .set(status.shards.iter().filter(|shard| !shard.problem.is_empty()).count() as f64);
         if let Some(node) = status.node {
             gauge!("storage_disk_bytes").set(node.data_bytes as f64);
+            gauge!("storage_hung_seconds").set((node.disk_hung_ms / 1_000) as f64);
             gauge!("storage_free_bytes").set(node.free_bytes as f64);
             gauge!("storage_capacity_bytes").set(node.disk_bytes as f64);
             gauge!("memory_resident_bytes").set(node.memory_bytes as f64);

@@ -2,16 +2,18 @@
 //!
 //! # Contract
 //! Every node assesses every group by itself, so the reports do not depend on a leader. A quorum counts as lost once
-//! too many voters have been silent for [`LOSS_GRACE`] beyond the transport's two seconds, and no node that this one
-//! can reach leads the group. A node cannot tell dead peers from a partition that cuts it off.
+//! too many voters have been silent or stalled for [`LOSS_GRACE`] beyond the time that it takes to tell, and no node
+//! that this one can reach leads the group. A node cannot tell dead peers from a partition that cuts it off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::node_health::Room;
 use bristlecone_base::node_health::quorum::Redundancy;
 use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name, voters_wanted};
 use bristlecone_proto::node::StopPhase;
+use bristlecone_proto::raft::GroupStatus;
 use bristlecone_storage::runtime::tick;
 use metrics::gauge;
 use tokio::time::Instant;
@@ -19,7 +21,7 @@ use tokio::time::Instant;
 use super::reconciler::{ReconcilerContext, alive};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the groups are assessed while every member runs. Only suspended replicas can then cost a quorum.
+/// How often the groups are assessed while every member runs. Only stalled or suspended replicas can then matter.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a majority must stay silent. Peers also look silent for a moment after this process was paused.
 const LOSS_GRACE: Duration = Duration::from_millis(1_500);
@@ -40,7 +42,7 @@ pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
             continue;
         }
         assessed_at = Instant::now();
-        let mut lacking = assess(&ctx, &view, &live);
+        let mut lacking = assess(&ctx, &view, &live, |_, _| true);
         lacking.retain(|_, redundancy| !redundancy.has_quorum());
         suspected.retain(|group, _| lacking.contains_key(group));
         lacking.retain(|group, _| suspected.entry(*group).or_insert_with(Instant::now).elapsed() >= LOSS_GRACE);
@@ -62,7 +64,17 @@ pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
 pub(super) fn publish_gauges(ctx: &ReconcilerContext) {
     let view = ctx.meta.view();
     let live = alive(ctx, &view);
-    let groups = assess(ctx, &view, &live);
+    let groups = assess(ctx, &view, &live, |_, _| true);
+    let is_sound = |node: u64, status: Option<&GroupStatus>| {
+        let (has_room, is_linked) = match node == ctx.me {
+            true => (!ctx.health.is_disk_full(), true),
+            false => {
+                let has_room = ctx.clocks.room_of(node).is_none_or(|room| room >= Room::FOR_NEW_WORK);
+                (has_room, ctx.peers.relay_to(node).is_none() && !ctx.peers.cannot_dial(node))
+            }
+        };
+        has_room && is_linked && status.is_none_or(|status| !status.stalled_ms.contains_key(&node))
+    };
     let lost = ctx.meta.lost_quorums();
     for (group, redundancy) in &groups {
         let label = group.to_string();
@@ -73,7 +85,7 @@ pub(super) fn publish_gauges(ctx: &ReconcilerContext) {
     let factor = view.cluster.replication_factor;
     let stands_alone = ctx.control.node().is_development && view.present_members().count() == 1;
     let under_replicated = groups.iter().filter(|(id, group)| group.live.len() < voters_wanted(**id, factor));
-    let tolerated = groups.values().map(|group| group.failures_tolerated).min().flatten();
+    let tolerated = assess(ctx, &view, &live, is_sound).values().map(|group| group.failures_tolerated).min().flatten();
     let unreachable = view.present_members().filter(|member| !live.contains(&member.node_id));
     gauge!("cluster_quorum_lost").set(u8::from(lost.first().is_some()));
     gauge!("cluster_failures_tolerated").set(tolerated.unwrap_or(0) as f64);
@@ -82,21 +94,34 @@ pub(super) fn publish_gauges(ctx: &ReconcilerContext) {
 }
 
 /// Assesses each group whose voters this node knows. The shard map stands in for the voters of a shard that has no
-/// current replica here.
-fn assess(ctx: &ReconcilerContext, view: &MetaView, live: &BTreeSet<u64>) -> BTreeMap<u64, Redundancy> {
+/// current replica here. A live voter counts only if it also passes `counts`, which gets the local replica's status.
+fn assess(
+    ctx: &ReconcilerContext,
+    view: &MetaView,
+    live: &BTreeSet<u64>,
+    counts: impl Fn(u64, Option<&GroupStatus>) -> bool,
+) -> BTreeMap<u64, Redundancy> {
     // A peer can be live before the local metadata lists it, or after that lists it as removed.
     let responds = |node: u64| live.contains(&node) || !ctx.peers.is_silent(node);
+    let hangs =
+        |node: u64| if node == ctx.me { ctx.health.disk_hung_for().is_some() } else { ctx.peers.is_disk_hung(node) };
     // A node that is about to exit, or is repairing its store, responds but does not vote.
-    let is_live = |node: u64| responds(node) && ctx.peers.stop_phase(node) != StopPhase::Drained;
+    let is_live = |node: u64| responds(node) && !hangs(node) && ctx.peers.stop_phase(node) != StopPhase::Drained;
     let from_replica = |group_id: u64, is_assigned: bool| {
         // A replica that was dropped from its group keeps an outdated list of voters.
         let group = ctx.groups.group(group_id).filter(|group| is_assigned || group.leadership().borrow().is_local)?;
         let status = Some(group.status()).filter(|status| !status.voters.is_empty())?;
-        Some(Redundancy::of_group(&status, |node| if node == ctx.me { !group.is_suspended() } else { is_live(node) }))
+        let votes = |node: u64| is_live(node) && !(node == ctx.me && group.is_suspended());
+        Some(Redundancy::of_group(&status, |node| votes(node) && counts(node, Some(&status))))
     };
     let shards = view.shards().map(|shard| {
         let own = from_replica(shard.group_id, shard.replicas.contains(&ctx.me));
-        (shard.group_id, own.unwrap_or_else(|| Redundancy::of_voters(&[&shard.replicas], is_live)))
+        (
+            shard.group_id,
+            own.unwrap_or_else(|| {
+                Redundancy::of_voters(&[&shard.replicas], |node| is_live(node) && counts(node, None))
+            }),
+        )
     });
     shards.chain(from_replica(META_GROUP, true).map(|meta| (META_GROUP, meta))).collect()
 }
@@ -106,7 +131,9 @@ fn assess(ctx: &ReconcilerContext, view: &MetaView, live: &BTreeSet<u64>) -> BTr
 async fn led_by_peers(ctx: &ReconcilerContext, live: &BTreeSet<u64>) -> BTreeSet<u64> {
     let peers = live.iter().copied().filter(|node| *node != ctx.me).collect();
     let reports = ctx.control.statuses_of(peers, STATUS_TIMEOUT).await.by_node;
-    let led = reports.iter().flat_map(|(node, status)| status.groups.iter().filter(|group| group.leader == *node));
+    // A leader whose disk hangs may not have learned that it was deposed.
+    let working = reports.iter().filter(|(node, _)| !ctx.peers.is_disk_hung(**node));
+    let led = working.flat_map(|(node, status)| status.groups.iter().filter(|group| group.leader == *node));
     led.map(|group| group.group_id).collect()
 }
 

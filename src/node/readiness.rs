@@ -8,7 +8,10 @@
 //!
 //! Each node sends on the connections that it has dialled, so a link can work in one direction only, as when a name
 //! still resolves to an old address. A ready node has links in both directions with a majority and with its leaders. To
-//! become ready for the first time, it needs them with every working peer, since any of those may be stopped next.
+//! become ready for the first time, it needs them with every working peer, and without a relay, since any of those may
+//! be stopped next.
+//!
+//! A shard without a leader or a quorum makes no node unready. No other node could serve it, and the others still work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,9 +26,10 @@ use bristlecone_storage::planted;
 use bristlecone_storage::runtime::tick;
 use bristlecone_transport::DOWN_AFTER;
 use futures::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::reconciler::ReconcilerContext;
+use super::reconciler::{ReconcilerContext, is_isolated};
+use super::stop::GOAWAY_LEAD;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A node that has not heard from a quorum for this long is cut off.
@@ -39,6 +43,9 @@ const LAG_MAX: Duration = Duration::from_secs(1);
 const LINK_GRACE: Duration = Duration::from_secs(5);
 /// How long a leader may take to report its position.
 const STATUS_TIME: Duration = Duration::from_secs(2);
+/// The first and the longest pause before an unready node asks its clients to reconnect.
+const REDIRECT_PAUSE_MIN: Duration = Duration::from_secs(1);
+const REDIRECT_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Keeps the node's readiness up to date; runs until the node stops.
 pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
@@ -79,14 +86,42 @@ pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
     }
 }
 
-/// Reports a suspended replica, or a shard that this node leads but cannot commit to.
+/// Sends the clients of an unready node elsewhere; runs until the node stops. A load balancer places only new
+/// connections, and workers would not poll again for a minute.
+pub(super) async fn redirect_clients(ctx: Arc<ReconcilerContext>) {
+    let mut ready = ctx.health.watch_ready();
+    drop(ready.wait_for(|is_ready| *is_ready).await);
+    while ready.wait_for(|is_ready| !is_ready).await.is_ok() {
+        // Clients come back if their balancer is slow, if they have none, or if no node is ready.
+        let mut pause = REDIRECT_PAUSE_MIN;
+        while timeout(pause, ready.wait_for(|is_ready| *is_ready)).await.is_err() {
+            if ctx.health.is_stopping() {
+                return;
+            }
+            ctx.health.request_reconnects();
+            sleep(GOAWAY_LEAD).await;
+            ctx.queues.end_polls(|_, _| true);
+            pause = REDIRECT_PAUSE_MAX.min(2 * pause);
+        }
+    }
+}
+
+/// Reports a hung disk, a suspended replica, or a shard to which this node cannot commit although it has a quorum.
 fn failure(ctx: &ReconcilerContext) -> Option<String> {
+    let has_quorum = |group: &Group| {
+        let follows = |node| group.has_contact_with(node, QUORUM_SILENCE_MAX) && !ctx.peers.is_disk_hung(node);
+        Redundancy::of_group(&group.status(), follows).has_quorum()
+    };
     let shards = ctx.shards.all();
-    let problems = shards.iter().filter_map(|shard| Some((group_name(shard.group.id()), shard.problem()?)));
-    let problems: Vec<String> = problems.map(|(shard, problem)| format!("{shard} cannot commit: {problem}")).collect();
+    let problems = shards.iter().filter_map(|shard| {
+        let problem = shard.problem().filter(|_| has_quorum(&shard.group))?;
+        Some(format!("{} cannot commit: {problem}", group_name(shard.group.id())))
+    });
+    let problems: Vec<String> = problems.collect();
+    let hung = ctx.health.disk_hung_for().map(|_| "its disk does not complete writes".to_string());
     let suspended = ctx.groups.list().into_iter().find(Group::is_suspended);
     let suspended = suspended.map(|group| format!("its replica of {} is suspended", group_name(group.id())));
-    suspended.or_else(|| problems.into_iter().next())
+    hung.or(suspended).or_else(|| problems.into_iter().next())
 }
 
 fn missing_quorum(ctx: &ReconcilerContext) -> Option<String> {
@@ -94,10 +129,7 @@ fn missing_quorum(ctx: &ReconcilerContext) -> Option<String> {
     if !ctx.meta.group().has_quorum_contact(QUORUM_SILENCE_MAX) {
         return Some("it is not in contact with a quorum of the metadata group".to_string());
     }
-    // Only voters count: a replica that is being added or removed may know no leader while its shard is healthy.
-    let is_leaderless =
-        |group: &Group| group.leadership().borrow().leader.is_none() && group.status().voters.contains(&ctx.me);
-    ctx.groups.list().into_iter().find(is_leaderless).map(|group| format!("{} has no leader", group_name(group.id())))
+    is_isolated(ctx).then(|| "it has no direct links with a majority".to_string())
 }
 
 /// Reports a lasting failure of the link with a leader, or with a majority. `failing` holds when each link failed.
@@ -149,7 +181,11 @@ fn one_way_link(ctx: &ReconcilerContext, reports: &Responses<StatusReply>) -> Op
     let works =
         |node| !ctx.clocks.declines_leadership(node) || (ctx.peers.cannot_dial(node) && is_dialled_by_others(node));
     let mut ready = reports.by_node.iter().filter(|(_, report)| report.node.as_ref().is_some_and(|peer| peer.ready));
-    ready.find_map(|(node, _)| link_fault(ctx, *node)).or_else(|| {
+    let relayed = |node: u64| {
+        let is_direct = node == ctx.me || ctx.peers.is_linked(node) || planted!(ReadyWhileUnreachable);
+        (!is_direct).then(|| format!("it has no direct link with node {node}"))
+    };
+    ready.find_map(|(node, _)| link_fault(ctx, *node).or_else(|| relayed(*node))).or_else(|| {
         let node = reports.silent.keys().find(|node| is_reached_by(ctx, **node) && works(**node))?;
         Some(format!("it gets no response from node {node}, which is running"))
     })
@@ -164,7 +200,7 @@ async fn lag(ctx: &ReconcilerContext) -> Option<String> {
     let must_vote = view.keeps_replicas(ctx.me);
     let factor = usize::try_from(view.cluster.replication_factor).unwrap_or(usize::MAX);
     let mut groups = vec![META_GROUP];
-    for shard in view.shards() {
+    for shard in view.shards().filter(|shard| !ctx.meta.lost_quorums().contains(shard.group_id)) {
         if shard.replicas.contains(&ctx.me) {
             groups.push(shard.group_id);
         } else if must_vote && view.members().filter(|member| view.keeps_replicas(member.node_id)).count() <= factor {

@@ -17,17 +17,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::node_health::quorum::{Redundancy, voter_sets};
 use bristlecone_base::node_health::{Clocks, Disk, Health, clocks, stall};
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_control::node::ClusterControl;
 use bristlecone_engine::matching::Queues;
 use bristlecone_engine::metadata::{Meta, MetaView, placement};
 use bristlecone_engine::shard::{ShardContext, Shards};
-use bristlecone_proto::node::{MetaCall, Notice, Refusal, Request, StopPhase, meta_call, notice, request};
+use bristlecone_proto::node::{
+    ClockReading, MetaCall, Notice, Refusal, Request, StopPhase, meta_call, notice, request,
+};
 use bristlecone_proto::record::Member;
 use bristlecone_proto::record::member::State;
 use bristlecone_raft::{Group, Groups};
 use bristlecone_storage::fatal::FatalError;
+use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{interval, next_tick};
 use bristlecone_transport::{Peers, ProbeResult};
 use parking_lot::Mutex;
@@ -56,6 +60,8 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a node may need, once its metadata is current, to compare clocks with its peers.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// How long a node must lack direct links with a majority to count as isolated. A connection is redialled sooner.
+const ISOLATION_DELAY: Duration = Duration::from_secs(2);
 
 /// The components that the reconciler inspects and changes. A graceful stop winds down the same ones.
 #[derive(Debug)]
@@ -73,6 +79,8 @@ pub(super) struct ReconcilerContext {
     pub control: Arc<ClusterControl>,
     /// The members whose replicas are being rebuilt. Empty unless this node leads the meta group.
     pub lost: Mutex<BTreeSet<u64>>,
+    /// Since when this node has lacked direct links with a majority.
+    pub unlinked_since: Mutex<Option<Instant>>,
     /// Signals a change of the live members, or of whether this node may lead.
     pub liveness: watch::Sender<()>,
 }
@@ -94,6 +102,7 @@ pub(super) fn spawn(
     tasks.spawn_service("usage reports", space::report_usage(ctx.clone()));
     tasks.spawn_service("quorum monitor", super::quorum::watch(ctx.clone()));
     tasks.spawn_service("readiness", super::readiness::watch(ctx.clone()));
+    tasks.spawn(super::readiness::redirect_clients(ctx.clone()));
     tasks.spawn_service("shard hosts", replicas::host_shards(ctx.clone()));
     tasks.spawn_service("splits", splits::run(ctx.clone()));
     tasks.spawn_service("replica reconciler", replicas::run(ctx.clone()));
@@ -113,17 +122,23 @@ async fn broadcast_clock_periodically(ctx: Arc<ReconcilerContext>) {
     }
 }
 
-/// Sends every member this node's clock, whether it declines leadership, the room on its disk, and its shutdown phase.
+/// Sends every member this node's clock and condition: what it declines, its connections, its disk, and its stop phase.
 pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
     let declines_leadership =
         ctx.health.is_stopping() || !ctx.clocks.is_trusted() || ineligibility(ctx, view).is_some();
-    for member in view.present_members().filter(|member| member.node_id != ctx.me) {
-        let mut reading = ctx.clocks.reading(declines_leadership);
-        reading.room = Some(ctx.disk.room().0);
-        reading.set_stop_phase(ctx.health.stop_phase());
-        let reading = Notice { kind: Some(notice::Kind::Clock(reading)) };
+    let others = || view.present_nodes().filter(|node| *node != ctx.me);
+    let reading = ClockReading {
+        room: Some(ctx.disk.room().0),
+        unconnected: others().filter(|node| !ctx.peers.has_direct_connection(*node)).collect(),
+        is_withdrawn: unfitness(ctx).is_some(),
+        is_disk_hung: ctx.health.disk_hung_for().is_some(),
+        stop_phase: ctx.health.stop_phase().into(),
+        ..ctx.clocks.reading(declines_leadership)
+    };
+    for node in others() {
+        let reading = Notice { kind: Some(notice::Kind::Clock(reading.clone())) };
         // A failure needs no handling: missing readings are how a peer detects that this node is unreachable.
-        drop(ctx.peers.notify(member.node_id, reading));
+        drop(ctx.peers.notify(node, reading));
     }
 }
 
@@ -135,8 +150,12 @@ async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
         let due = if is_late { Instant::now() + stall::SAMPLE_INTERVAL } else { next_tick(stall::SAMPLE_INTERVAL) };
         sleep_until(due).await;
         is_late = due.elapsed() >= stall::DELAY_MIN;
-        let store = ctx.shard_context.store.blocked_for().saturating_sub(stall::STORE_WAIT_MAX);
-        ctx.clocks.stall_detector.record_delay(due.elapsed().max(ctx.groups.log().busy_for()).max(store));
+        let (log, store) = (ctx.groups.log().busy_for(), ctx.shard_context.store.blocked_for());
+        ctx.clocks.stall_detector.record_delay(due.elapsed().max(log).max(store.saturating_sub(stall::STORE_WAIT_MAX)));
+        // If the whole process was suspended, a write has waited for the process, and not for the disk.
+        let hangs = (log >= stall::LOG_HUNG_AFTER || store >= stall::STORE_HUNG_AFTER)
+            && (due.elapsed() < stall::SAMPLE_INTERVAL || ctx.health.disk_hung_for().is_some());
+        ctx.health.set_disk_hung_for(hangs.then_some(log.max(store)));
         ctx.groups.set_starved(ctx.clocks.is_starved());
     }
 }
@@ -160,11 +179,14 @@ async fn track_members(ctx: Arc<ReconcilerContext>) {
                 tracing::warn!(peer = member.node_id, %error, "failed to register peer address");
             }
         }
-        ctx.queues.set_members(brokers(&ctx, &view));
+        let responding = brokers(&ctx, &view);
+        let unfit = responding.iter().copied().filter(|node| is_unfit_broker(&ctx, *node)).collect();
+        ctx.queues.set_members(responding, unfit);
         if ctx.health.is_caught_up() {
             ctx.clocks.set_members(clock_quorum_members(&ctx, &view));
         }
-        let current = Some((alive(&ctx, &view), ineligibility(&ctx, &view).is_some()));
+        let hung = Vec::from_iter(view.present_nodes().filter(|node| ctx.peers.is_disk_hung(*node)));
+        let current = Some((alive(&ctx, &view), hung, ineligibility(&ctx, &view).is_some()));
         if liveness != current {
             liveness = current;
             ctx.liveness.send_replace(());
@@ -201,6 +223,38 @@ fn brokers(ctx: &ReconcilerContext, view: &MetaView) -> Vec<u64> {
             .is_some_and(|failed_at| ctx.clocks.last_reading_at(*node).is_none_or(|reading_at| reading_at <= failed_at))
     };
     alive(ctx, view).into_iter().filter(|node| !is_gone(node)).collect()
+}
+
+/// Returns whether a member that responds should broker no task queues.
+///
+/// All nodes must agree on that, or polls and tasks would go to different brokers. So a node decides it for itself, and
+/// announces it. One that is not isolated can be reached by every other such node.
+fn is_unfit_broker(ctx: &ReconcilerContext, node: u64) -> bool {
+    let is_unfit = if node == ctx.me { unfitness(ctx).is_some() } else { ctx.peers.is_withdrawn(node) };
+    is_unfit && !planted!(UnfitBrokerKept)
+}
+
+/// Returns why this node should neither lead groups nor broker task queues.
+fn unfitness(ctx: &ReconcilerContext) -> Option<Ineligible> {
+    if ctx.health.disk_hung_for().is_some() {
+        return Some(Ineligible::DiskHung);
+    }
+    if ctx.clocks.is_stalled() {
+        return Some(Ineligible::Stalled);
+    }
+    is_isolated(ctx).then_some(Ineligible::Isolated)
+}
+
+/// Returns whether this node lacks direct links with a majority of the meta group's voters. Two nodes that both have
+/// them are linked, or have a neighbor in common that can relay between them.
+pub(super) fn is_isolated(ctx: &ReconcilerContext) -> bool {
+    let (meta, is_linked) = (ctx.meta.group().status(), |node| node == ctx.me || ctx.peers.is_linked(node));
+    let mut since = ctx.unlinked_since.lock();
+    if meta.voters.is_empty() || Redundancy::of_voters(&voter_sets(&meta), is_linked).has_quorum() {
+        *since = None;
+        return false;
+    }
+    since.get_or_insert_with(Instant::now).elapsed() >= ISOLATION_DELAY
 }
 
 /// Paces a loop. A move takes several steps on different nodes, so passes follow each other quickly after a change.
@@ -253,7 +307,8 @@ async fn warn_if_ineligible(ctx: Arc<ReconcilerContext>) {
         let matters = (std::mem::replace(&mut led, leads) || leads) && !ctx.health.is_stopping();
         match ineligibility(&ctx, &ctx.meta.view()) {
             None => warned = None,
-            Some(Ineligible::NotActive) => {}
+            // The loss of the links is logged already.
+            Some(Ineligible::NotActive | Ineligible::Isolated) => {}
             // This is normal during startup, when the clock offset is not measured yet.
             Some(Ineligible::ClockUnconfirmed) if !is_settled => {}
             Some(reason) if matters && warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) => {
@@ -281,6 +336,10 @@ enum Ineligible {
     DiskFull,
     #[error("the process is stalled on CPU or disk, while its peers are not")]
     Stalled,
+    #[error("the disk does not complete writes")]
+    DiskHung,
+    #[error("the node has no direct links with a majority")]
+    Isolated,
     /// The node is draining, leaving or still joining.
     #[error("the node is not an active member")]
     NotActive,
@@ -293,11 +352,11 @@ fn ineligibility(ctx: &ReconcilerContext, view: &MetaView) -> Option<Ineligible>
     if ctx.clocks.lacks_agreement() {
         return Some(Ineligible::ClockUnconfirmed);
     }
-    if ctx.health.rejects_starts() {
+    if ctx.health.is_disk_full() {
         return Some(Ineligible::DiskFull);
     }
-    if ctx.clocks.is_stalled() {
-        return Some(Ineligible::Stalled);
+    if let Some(reason) = unfitness(ctx) {
+        return Some(reason);
     }
     let active = view.member(ctx.me).is_some_and(|member| member.state() == State::Active);
     (!active).then_some(Ineligible::NotActive)

@@ -92,6 +92,9 @@ async fn listen(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Re
     let supported = config.feature_levels();
     let policy = Arc::new(HandshakePolicy { boot, supported, ..HandshakePolicy::default() });
     let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&policy) as Arc<dyn Policy>, env.tasks.clone());
+    if env.tuning.as_ref().is_some_and(|tuning| !tuning.uses_relays) {
+        peers.disable_relays();
+    }
     let memory = Budget::new(config.memory);
     peers.set_memory(Arc::clone(&memory));
     // Watch the process's resident memory only if it is all the node's own. A simulated or embedded node shares its

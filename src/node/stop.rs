@@ -41,7 +41,7 @@ const CALLS_TIME_DEFAULT: Duration = Duration::from_secs(10);
 /// How long a shard may take to commit its last batch.
 const LAST_BATCH_TIME: Duration = Duration::from_secs(1);
 /// Delay between sending GOAWAY and ending the polls, so that clients send their next polls on a new connection.
-const GOAWAY_LEAD: Duration = Duration::from_millis(20);
+pub(super) const GOAWAY_LEAD: Duration = Duration::from_millis(20);
 /// Time for the last messages to other nodes to be sent.
 const LINGER: Duration = Duration::from_millis(20);
 const TRANSFER_PAUSE: Duration = Duration::from_millis(100);

@@ -175,6 +175,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         disk: base.sensors.disk.clone(),
         control,
         lost: Default::default(),
+        unlinked_since: Default::default(),
         liveness: watch::Sender::new(()),
     });
     Components { meta_actor, peer_service, frontend, admin, backup, jobs, reconciler }

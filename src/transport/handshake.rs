@@ -41,7 +41,7 @@ use super::tls::{self, PeerCredential, Proof, Side, TlsError};
 const PROTOCOL: u32 = 3;
 const PROTOCOL_MIN: u32 = 3;
 /// How long one dial waits for a name lookup. The lookup continues in the background, and a later dial uses its result.
-const RESOLVE_WAIT: Duration = Duration::from_secs(1);
+pub(super) const RESOLVE_WAIT: Duration = Duration::from_secs(1);
 /// Timeout for establishing a connection.
 pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 /// Timeout for the other side's Hello.
@@ -111,9 +111,31 @@ pub(super) struct Connection {
     /// Whether the dialler asked for a specific node. A dialler keeps one such connection open per lane. Each of its
     /// other connections carries a single call.
     pub(super) is_persistent: bool,
+    /// What the other side's Hello says about the path.
+    pub(super) path: Path,
     /// `None` on a restricted connection.
     pub(super) peer_state: Option<Arc<PeerState>>,
     pub(super) proof: Proof,
+}
+
+/// How a connection relates to relays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Path {
+    Direct,
+    /// It passes through a relay.
+    Relayed,
+    /// The acceptor is to relay it to this node.
+    RelayTo(u64),
+}
+
+impl Path {
+    fn of(hello: &Hello) -> Self {
+        match (hello.relay_to, hello.is_relayed) {
+            (0, false) => Self::Direct,
+            (0, true) => Self::Relayed,
+            (target, _) => Self::RelayTo(target),
+        }
+    }
 }
 
 /// The node that a dialler expects at an address.
@@ -179,13 +201,14 @@ pub(super) async fn dial(
     address: &Arc<str>,
     wanted: Expected<'_>,
     lane: Lane,
+    path: Path,
 ) -> Result<Connection, DialError> {
     let streams = connect(&*context.network, address, RESOLVE_WAIT).await;
     let mut streams = streams.map_err(|error| unreachable(address, error))?;
     let mut failure = unreachable(address, "the name has no address");
     while let Some(stream) = streams.next().await {
         let error = match stream {
-            Ok(stream) => match initiate(context, stream, address, wanted, lane).await {
+            Ok(stream) => match initiate(context, stream, address, wanted, lane, path).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => error,
             },
@@ -216,12 +239,13 @@ fn unreachable(address: &str, why: impl std::fmt::Display) -> DialError {
 }
 
 /// Performs the dialler's side of the handshake.
-async fn initiate(
+pub(super) async fn initiate(
     context: &Context,
     stream: Box<dyn ByteStream>,
     address: &Arc<str>,
     wanted: Expected<'_>,
     lane: Lane,
+    path: Path,
 ) -> Result<Connection, DialError> {
     let (stream, proof) = tls::connect(context, stream, address).await.map_err(|error| match error {
         TlsError::Rejected(rejection) => Refused::other(rejection.to_string()).into(),
@@ -237,7 +261,13 @@ async fn initiate(
         if me.node_id != 0 {
             context.history.publish(&me).await?;
         }
-        send(&mut writer, &Hello { expected_node_id, lane: lane.number(), ..own_hello(context, &me) }).await?;
+        let mut hello = Hello { expected_node_id, lane: lane.number(), ..own_hello(context, &me) };
+        match path {
+            Path::Direct => {}
+            Path::Relayed => hello.is_relayed = true,
+            Path::RelayTo(target) => hello.relay_to = target,
+        }
+        send(&mut writer, &hello).await?;
         receive(&mut reader).await
     })
     .await
@@ -385,7 +415,7 @@ async fn accept_dialler(
     hello: &Hello,
     proof: &Proof,
 ) -> Result<AcceptedDialler, Refused> {
-    let Context { policy, history, .. } = &*peers.context;
+    let Context { policy, history, relays, .. } = &*peers.context;
     if hello.expected_node_id != 0 && !hello.cluster_id.is_empty() && hello.cluster_id != me.cluster_id {
         policy.expected_here(hello.expected_node_id, &hello.cluster_id);
     }
@@ -397,7 +427,11 @@ async fn accept_dialler(
     }
     let lane = if hello.probe { Some(Lane::Calls) } else { Lane::from_number(hello.lane) };
     let lane = lane.ok_or_else(|| Refused::other(format!("unknown lane {}", hello.lane)))?;
-    if access == Access::Restricted || proof.is_token() {
+    let is_restricted = access == Access::Restricted || proof.is_token();
+    if hello.relay_to != 0 && (is_restricted || relays.address_of(hello.relay_to).is_none()) {
+        return Err(Refused::new(Refusal::NotYet, format!("node {} cannot relay this connection", me.node_id)));
+    }
+    if is_restricted {
         return Ok(AcceptedDialler { lane, attachment: None, saw_exit: false });
     }
     let peer_state = peers.peer_state(hello.node_id).map_err(|error| Refused::other(error.to_string()))?;
@@ -522,8 +556,8 @@ fn connection(
     };
     let peer_state = attachment.as_ref().map(|attachment| Arc::clone(&attachment.peer_state));
     reader.peer = attachment;
-    let is_persistent = hello.expected_node_id != 0;
-    Connection { reader, writer, peer, process: Process::of(hello), lane, is_persistent, peer_state, proof }
+    let (is_persistent, path) = (hello.expected_node_id != 0, Path::of(hello));
+    Connection { reader, writer, peer, process: Process::of(hello), lane, is_persistent, path, peer_state, proof }
 }
 
 fn describe(hello: &Hello) -> String {

@@ -6,6 +6,7 @@
 //! # Contract
 //! - Every message is sent at most once. [`PeerError::outcome_unknown`] says whether a failed call may have executed.
 //! - Each [`Lane`] to each peer is a separate connection, dialled by the caller. The acceptor only responds on it.
+//! - If a peer cannot be dialled, a member that is connected to it relays the connection (`relay.rs`).
 //! - Malformed input closes the connection that it arrived on and affects no other.
 //!
 //! # Why not gRPC (tonic)?
@@ -31,6 +32,7 @@ mod peer_state;
 mod peers;
 mod probe;
 mod raft_transport;
+mod relay;
 mod resolve;
 mod runs;
 mod send_queue;

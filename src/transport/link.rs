@@ -23,20 +23,22 @@ use bristlecone_base::retry::RetryPolicy;
 use bristlecone_proto::node::{Notice, Refusal, notice};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::error::{Fault, PeerError};
 use super::frame::{Frame, Kind};
-use super::handshake::{self, Connection, DialError, Expected, Policy};
+use super::handshake::{self, Connection, DialError, Expected, Path, Policy};
 use super::history::History;
 use super::lane::Lane;
 use super::long_polls::{LongPoll, LongPolls};
 use super::network::Network;
 use super::peer_log::RejectionLog;
-use super::peer_state::PeerState;
+use super::peer_state::{PeerState, Route};
 use super::peers::Change;
+use super::relay::{self, Probation, Relays};
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
 use super::stream::{ConnectionError, FrameReader, PING_AFTER};
 use super::tls::{LINGER, PeerTls};
@@ -55,6 +57,7 @@ pub(super) struct Context {
     pub(super) history: History,
     pub(super) tasks: Tasks,
     pub(super) rejections: RejectionLog,
+    pub(super) relays: Relays,
     /// Unset if connections are in plaintext.
     pub(super) tls: OnceLock<Arc<PeerTls>>,
     /// The budget for requests from other nodes, and for responses and tasks that are queued for writing.
@@ -207,7 +210,7 @@ impl Link {
 
     /// Dials whenever messages are queued and there is no connection, until the peer is removed.
     async fn run(&self) {
-        let mut failures = 0;
+        let (mut failures, mut probation, mut was_rerouted) = (0, Probation::default(), false);
         loop {
             tokio::select! {
                 biased;
@@ -216,12 +219,16 @@ impl Link {
             }
             let start = Instant::now();
             let address = self.peer_state.address();
-            let error = match self.dial(address.as_ref()).await {
-                Ok(connection) => {
+            let prefers_relay = !std::mem::take(&mut was_rerouted) && self.peer_state.relay().is_some();
+            let error = match self.dial(address.as_ref(), prefers_relay).await {
+                Ok((connection, route)) => {
                     let connected = Instant::now();
                     self.peer_state.outage.connected(self.peer_state.node_id, &connection.peer.address);
                     self.context.emit(self.lane, Change::Connected);
-                    let error = self.exchange(connection).await;
+                    self.set_route(route);
+                    let error = self.exchange(connection, (route != Route::Direct).then_some(&mut probation)).await;
+                    self.set_route(Route::Closed);
+                    was_rerouted = error == ConnectionError::Rerouted;
                     self.context.emit(self.lane, Change::Lost(self.peer_state.node_id));
                     let peer = self.peer_state.node_id;
                     tracing::debug!(peer, lane = ?self.lane, "outbound connection closed: {error}");
@@ -253,23 +260,42 @@ impl Link {
         }
     }
 
-    async fn dial(&self, address: Option<&Arc<str>>) -> Result<Connection, DialError> {
+    /// Connects directly, or else through a relay. `prefers_relay` saves the wait for a link that is known to be down.
+    async fn dial(&self, address: Option<&Arc<str>>, prefers_relay: bool) -> Result<(Connection, Route), DialError> {
         let unknown = || DialError::unreachable(format!("the address of node {} is unknown", self.peer_state.node_id));
-        let address = address.ok_or_else(unknown)?;
-        handshake::dial(&self.context, address, Expected::Node(&self.peer_state), self.lane).await
+        let (address, context, peer_state) = (address.ok_or_else(unknown)?, &*self.context, &self.peer_state);
+        let through_relay = || Box::pin(relay::dial(context, peer_state, address, self.lane));
+        if prefers_relay && let Some(relayed) = through_relay().await {
+            return Ok(relayed);
+        }
+        match handshake::dial(context, address, Expected::Node(peer_state), self.lane, Path::Direct).await {
+            Ok(connection) => Ok((connection, Route::Direct)),
+            Err(failure @ DialError { error: PeerError::Unreachable(_), .. }) => through_relay().await.ok_or(failure),
+            Err(failure) => Err(failure),
+        }
     }
 
-    /// Writes and reads until the connection breaks.
-    async fn exchange(&self, connection: Connection) -> ConnectionError {
+    fn set_route(&self, route: Route) {
+        if let (Route::Relay(relay), None) = (route, self.peer_state.relay()) {
+            tracing::warn!(peer = self.peer_state.node_id, relay, "cannot connect to peer directly; using a relay");
+        }
+        self.peer_state.set_route(self.lane, route);
+    }
+
+    /// Writes and reads until the connection breaks. A relayed one has a `probation`, with which it ends.
+    async fn exchange(&self, connection: Connection, probation: Option<&mut Probation>) -> ConnectionError {
         let Connection { mut reader, mut writer, peer, process, proof, .. } = connection;
+        let rerouted = probation
+            .map(|probation| Box::pin(probation.direct_link_works(&self.context, peer.node_id, &peer.address)));
         let error = tokio::select! {
             biased;
             error = self.read_responses(&mut reader) => error,
             error = writer.drain(&self.send_queue, PING_AFTER) => error,
             why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
             error = proof.withdrawn() => error,
+            Some(()) = OptionFuture::from(rerouted) => ConnectionError::Rerouted,
         };
-        if error == ConnectionError::Withdrawn && self.lane == Lane::Calls {
+        if matches!(error, ConnectionError::Withdrawn | ConnectionError::Rerouted) && self.lane == Lane::Calls {
             let finish = async {
                 writer.flush().await?;
                 writer.close().await;

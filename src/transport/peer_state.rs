@@ -8,18 +8,22 @@
 //!   bytes may still arrive on it. Ignoring them keeps the messages of a lane in order.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bristlecone_proto::node::{Hello, StopPhase};
+use bristlecone_proto::node::{ClockReading, Hello, StopPhase};
 use bristlecone_raft::{RoundTrip, RoundTripEstimator};
 use metrics::{Counter, Histogram, counter, histogram};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
+use super::handshake::Path;
 use super::lane::{Lane, PerLane};
 use super::peer_log::OutageLog;
 use super::stream::SILENCE_MAX;
+
+/// How long the connections that a peer has announced count.
+const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(4);
 
 /// This node's view of one peer.
 #[derive(Debug)]
@@ -40,10 +44,31 @@ pub(super) struct PeerState {
     stop_phase: AtomicI32,
     registration: watch::Sender<Registration>,
     inbound: PerLane<InboundLane>,
+    routes: PerLane<parking_lot::Mutex<Route>>,
+    announcement: parking_lot::Mutex<Option<Announcement>>,
     pub(super) outage: OutageLog,
     pub(super) received_bytes: Counter,
     round_trips: Histogram,
     round_trip: parking_lot::Mutex<RoundTripEstimator>,
+}
+
+/// The outbound connection of a lane.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Route {
+    #[default]
+    Closed,
+    Direct,
+    /// It passes through this node.
+    Relay(u64),
+}
+
+/// The peer's own account of its condition, from its latest clock reading.
+#[derive(Debug)]
+struct Announcement {
+    at: Instant,
+    unconnected: Vec<u64>,
+    is_withdrawn: bool,
+    is_disk_hung: bool,
 }
 
 /// Ensures that only one inbound connection per lane is served at any time.
@@ -52,6 +77,8 @@ struct InboundLane {
     /// Sequence number of the newest connection.
     newest: watch::Sender<u64>,
     served: Arc<Mutex<()>>,
+    /// Whether a connection is served that passes through no relay.
+    is_direct: Arc<AtomicBool>,
 }
 
 /// Held by the inbound connection that is currently served on a lane.
@@ -59,7 +86,14 @@ struct InboundLane {
 pub(super) struct LaneGuard {
     lane: Lane,
     number: u64,
+    is_direct: Arc<AtomicBool>,
     _served: OwnedMutexGuard<()>,
+}
+
+impl Drop for LaneGuard {
+    fn drop(&mut self) {
+        self.is_direct.store(false, Ordering::Relaxed);
+    }
 }
 
 /// The part of the state whose changes can close connections.
@@ -124,6 +158,8 @@ impl PeerState {
             stop_phase: AtomicI32::new(StopPhase::Running.into()),
             registration: watch::Sender::default(),
             inbound: PerLane::new(|_| InboundLane::default()),
+            routes: PerLane::new(|_| parking_lot::Mutex::default()),
+            announcement: parking_lot::Mutex::default(),
             outage: OutageLog::default(),
             received_bytes: counter!("peer_received_bytes", "peer" => node_id.to_string()),
             round_trips: histogram!("peer_round_trip_latency", "peer" => node_id.to_string()),
@@ -228,6 +264,48 @@ impl PeerState {
         self.read_stamp(&self.dial_failed)
     }
 
+    pub(super) fn route(&self, lane: Lane) -> Route {
+        *self.routes.get(lane).lock()
+    }
+
+    pub(super) fn set_route(&self, lane: Lane, route: Route) {
+        *self.routes.get(lane).lock() = route;
+    }
+
+    /// Returns a node that relays one of the outbound connections.
+    pub(super) fn relay(&self) -> Option<u64> {
+        Lane::ALL.into_iter().find_map(|lane| match self.route(lane) {
+            Route::Relay(relay) => Some(relay),
+            Route::Closed | Route::Direct => None,
+        })
+    }
+
+    /// Returns whether both nodes have dialled each other without a relay.
+    pub(super) fn is_linked(&self) -> bool {
+        self.route(Lane::Calls) == Route::Direct && self.inbound.get(Lane::Calls).is_direct.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_announcement(&self, reading: &ClockReading) {
+        let ClockReading { is_withdrawn, is_disk_hung, .. } = *reading;
+        let (at, unconnected) = (Instant::now(), reading.unconnected.clone());
+        *self.announcement.lock() = Some(Announcement { at, unconnected, is_withdrawn, is_disk_hung });
+    }
+
+    /// Returns whether the peer has lately announced a direct connection to `node`.
+    pub(super) fn is_connected_to(&self, node: u64) -> bool {
+        let announcement = self.announcement.lock();
+        announcement.as_ref().is_some_and(|it| it.at.elapsed() < ANNOUNCEMENT_TTL && !it.unconnected.contains(&node))
+    }
+
+    /// Returns whether the peer has withdrawn, or has not lately announced the opposite.
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.announcement.lock().as_ref().is_none_or(|it| it.is_withdrawn || it.at.elapsed() >= ANNOUNCEMENT_TTL)
+    }
+
+    pub(super) fn is_disk_hung(&self) -> bool {
+        self.announcement.lock().as_ref().is_some_and(|it| it.is_disk_hung)
+    }
+
     /// Records the announced phase, and returns whether it changed.
     pub(super) fn set_stop_phase(&self, phase: StopPhase) -> bool {
         self.stop_phase.swap(phase.into(), Ordering::SeqCst) != i32::from(phase)
@@ -282,7 +360,7 @@ impl PeerState {
 
     /// Makes the previous inbound connection on this lane close, and waits until it has. Returns `None` if an even
     /// newer connection arrived in the meantime.
-    pub(super) async fn lane_guard(&self, lane: Lane) -> Option<LaneGuard> {
+    pub(super) async fn lane_guard(&self, lane: Lane, path: Path) -> Option<LaneGuard> {
         let inbound = self.inbound.get(lane);
         let mut number = 0;
         inbound.newest.send_modify(|newest| {
@@ -290,7 +368,10 @@ impl PeerState {
             number = *newest;
         });
         let served = Arc::clone(&inbound.served).lock_owned().await;
-        (*inbound.newest.borrow() == number).then_some(LaneGuard { lane, number, _served: served })
+        (*inbound.newest.borrow() == number).then(|| {
+            inbound.is_direct.store(path == Path::Direct, Ordering::Relaxed);
+            LaneGuard { lane, number, is_direct: Arc::clone(&inbound.is_direct), _served: served }
+        })
     }
 
     /// Waits until the peer has dialled the lane again.
@@ -360,11 +441,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_newest_connection_of_a_lane_is_served() {
         let peer_state = PeerState::new(3);
-        let first = peer_state.lane_guard(Lane::Calls).await.expect("the lane is free");
-        assert!(peer_state.lane_guard(Lane::Control).await.is_some());
-        let mut second = Box::pin(peer_state.lane_guard(Lane::Calls));
+        let first = peer_state.lane_guard(Lane::Calls, Path::Direct).await.expect("the lane is free");
+        assert!(peer_state.lane_guard(Lane::Control, Path::Direct).await.is_some());
+        let mut second = Box::pin(peer_state.lane_guard(Lane::Calls, Path::Direct));
         assert!(futures::poll!(&mut second).is_pending());
-        let mut third = Box::pin(peer_state.lane_guard(Lane::Calls));
+        let mut third = Box::pin(peer_state.lane_guard(Lane::Calls, Path::Direct));
         assert!(futures::poll!(&mut third).is_pending());
         peer_state.replaced(&first).await;
         drop(first);

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use bristlecone_base::memory::Budget;
 use bristlecone_base::traces::{self, Span, attribute};
 use bristlecone_proto::Message;
 use bristlecone_proto::admin::ConnectionFailure;
-use bristlecone_proto::node::{Notice, PeerTlsStatus, Request, Response, StopPhase, request, response};
+use bristlecone_proto::node::{ClockReading, Notice, PeerTlsStatus, Request, Response, StopPhase, request, response};
 use bristlecone_raft::{RoundTrip, Wait};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
@@ -24,13 +25,14 @@ use tokio::time::{Instant, timeout_at};
 
 use super::error::{Fault, PeerError};
 use super::frame::{Frame, Kind};
-use super::handshake::{self, Expected, Policy};
+use super::handshake::{self, Expected, Path, Policy};
 use super::history::History;
 use super::lane::{Lane, PerLane};
 use super::link::{Context, Link};
 use super::network::Network;
 use super::peer_log::RejectionLog;
-use super::peer_state::PeerState;
+use super::peer_state::{PeerState, Route};
+use super::relay::Relays;
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
 use super::stream::{ConnectionError, PING_AFTER};
 use super::tls::PeerTls;
@@ -91,6 +93,7 @@ impl Peers {
             history: History::new(),
             tasks,
             rejections: RejectionLog::default(),
+            relays: Relays::new(),
             tls: OnceLock::new(),
             memory: OnceLock::new(),
             changes: OnceLock::new(),
@@ -106,6 +109,11 @@ impl Peers {
     /// Requires TLS on all connections. Call this before serving or dialling. Only the first call has an effect.
     pub fn set_tls(&self, tls: Arc<PeerTls>) {
         drop(self.context.tls.set(tls));
+    }
+
+    /// Stops this node from using relays, so that a simulation can keep one node's data stale by cutting one link.
+    pub fn disable_relays(&self) {
+        self.context.relays.is_enabled.store(false, Ordering::Relaxed);
     }
 
     /// Describes this node's certificate and CAs, or returns `None` if it does not use TLS.
@@ -156,6 +164,7 @@ impl Peers {
         if let Some(peer) = self.peers.write().remove(&node_id) {
             peer.peer_state.remove();
         }
+        self.context.relays.peers.lock().remove(&node_id);
         self.context.history.forget(node_id);
     }
 
@@ -213,6 +222,38 @@ impl Peers {
     pub fn cannot_dial(&self, node_id: u64) -> bool {
         self.last_dial_failure(node_id).is_some_and(|at| at.elapsed() < REDIAL_WINDOW)
             && self.connection_failure(node_id).is_some()
+    }
+
+    /// Returns the member through which this node reaches another, because it cannot connect directly.
+    pub fn relay_to(&self, node_id: u64) -> Option<u64> {
+        self.peers.read().get(&node_id)?.peer_state.relay()
+    }
+
+    /// Returns whether this node has an outbound connection to another that passes through no relay.
+    pub fn has_direct_connection(&self, node_id: u64) -> bool {
+        self.peers.read().get(&node_id).is_some_and(|peer| peer.peer_state.route(Lane::Calls) == Route::Direct)
+    }
+
+    /// Returns whether there are such connections in both directions.
+    pub fn is_linked(&self, node_id: u64) -> bool {
+        self.peers.read().get(&node_id).is_some_and(|peer| peer.peer_state.is_linked())
+    }
+
+    /// Records what a node's clock reading says about its connections and its condition.
+    pub fn record_announcement(&self, node_id: u64, reading: &ClockReading) {
+        if let Some(peer) = self.peers.read().get(&node_id) {
+            peer.peer_state.record_announcement(reading);
+        }
+    }
+
+    /// Returns whether a node should get no task queues: it says so, or has said nothing for four seconds.
+    pub fn is_withdrawn(&self, node_id: u64) -> bool {
+        self.peers.read().get(&node_id).is_none_or(|peer| peer.peer_state.is_withdrawn())
+    }
+
+    /// Returns whether a node has last announced that its disk hangs.
+    pub fn is_disk_hung(&self, node_id: u64) -> bool {
+        self.peers.read().get(&node_id).is_some_and(|peer| peer.peer_state.is_disk_hung())
     }
 
     /// Records the shutdown phase that a node announced. Returns whether it changed.
@@ -330,6 +371,7 @@ impl Peers {
         }
         let peer = peers.entry(node_id).or_insert_with(|| {
             let peer_state = Arc::new(PeerState::new(node_id));
+            self.context.relays.peers.lock().insert(node_id, Arc::clone(&peer_state));
             let link = |lane| Arc::new(Link::new(Arc::clone(&self.context), Arc::clone(&peer_state), lane));
             let links = Arc::new(PerLane::new(link));
             Peer { peer_state, links }
@@ -375,7 +417,7 @@ async fn call_once(
 ) -> Result<Bytes, PeerError> {
     let send_queue = SendQueue::new(Lane::Calls.limits(), Coalescing::None);
     let number = send_queue.offer(Item::new(Kind::Request, payload)?)?;
-    let dialled = handshake::dial(context, address, Expected::AnyNode, Lane::Calls).await;
+    let dialled = handshake::dial(context, address, Expected::AnyNode, Lane::Calls, Path::Direct).await;
     let mut connection = dialled.map_err(|failure| failure.error)?;
     *sent = true;
     let response = tokio::select! {

@@ -28,14 +28,15 @@ use tokio::time::Instant;
 
 use super::error::{Fault, PeerError};
 use super::frame::{Frame, Kind};
-use super::handshake::{self, Connection, NotServed, PeerIdentity};
+use super::handshake::{self, Connection, NotServed, Path, PeerIdentity};
 use super::lane::{Lane, LaneLimits};
 use super::link::Context;
 use super::network::{ByteStream, Listener};
 use super::peer_state::{LaneGuard, PeerState, Process};
 use super::peers::Peers;
+use super::relay;
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
-use super::stream::{ConnectionError, FrameReader, PING_AFTER};
+use super::stream::{ConnectionError, FrameReader, PING_AFTER, join_stream};
 use super::tls::LINGER;
 
 /// Memory charged for the task that serves a request, in addition to the request itself.
@@ -101,13 +102,21 @@ async fn serve_connection(
         Err(NotServed::Rejected(code, why)) => return context.rejections.log(&address, code, &why),
         Err(NotServed::Ignored) => return,
     };
-    let Connection { mut reader, mut writer, peer, process, lane, is_persistent, peer_state, proof } = connection;
+    let Connection { mut reader, mut writer, peer, process, lane, is_persistent, path, peer_state, proof } = connection;
     usage.set(if peer_state.is_some() && is_persistent { State::Busy } else { State::IdleSince(Instant::now()) });
+    if let (Path::RelayTo(target), Some(dialler)) = (path, &peer_state) {
+        return tokio::select! {
+            biased;
+            _ = Box::pin(relay::serve(context, join_stream(reader, writer), target)) => {}
+            _ = dialler.superseded(process, None) => {}
+            _ = proof.withdrawn() => {}
+        };
+    }
     if peer_state.is_some() {
         peers.mark_reachable(peer.node_id);
     }
     let lane_guard = match &peer_state {
-        Some(peer_state) if is_persistent => match peer_state.lane_guard(lane).await {
+        Some(peer_state) if is_persistent => match peer_state.lane_guard(lane, path).await {
             Some(lane_guard) => Some(lane_guard),
             None => return,
         },

@@ -60,6 +60,8 @@ pub(super) enum ConnectionError {
     /// This node's credentials have changed.
     #[error("the peer's CA, key or join token is no longer accepted")]
     Withdrawn,
+    #[error("the direct link works again, so the relay is no longer needed")]
+    Rerouted,
 }
 
 impl ConnectionError {
@@ -67,7 +69,13 @@ impl ConnectionError {
     pub(super) fn is_violation(&self) -> bool {
         match self {
             Self::Frame(_) | Self::UnexpectedFrame(_) | Self::InvalidHello(_) => true,
-            Self::Closed | Self::Io(_) | Self::Silent | Self::Stalled | Self::Superseded(_) | Self::Withdrawn => false,
+            Self::Closed
+            | Self::Io(_)
+            | Self::Silent
+            | Self::Stalled
+            | Self::Superseded(_)
+            | Self::Withdrawn
+            | Self::Rerouted => false,
         }
     }
 }
@@ -92,6 +100,11 @@ pub(super) fn split_stream(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWr
     };
     let sent_bytes = counter!("peer_sent_bytes");
     (reader, FrameWriter { half: write, buffer: BytesMut::new(), chunks: VecDeque::new(), written: now, sent_bytes })
+}
+
+/// Undoes [`split_stream`]. The other side must be waiting, because bytes that were read ahead are dropped.
+pub(super) fn join_stream(reader: FrameReader, writer: FrameWriter) -> Box<dyn ByteStream> {
+    reader.half.unsplit(writer.half)
 }
 
 #[derive(Debug)]

@@ -131,6 +131,18 @@ bugs! {
     SnapshotCutShort,
     /// Each file of a snapshot is exported from the current rows, instead of those at the snapshot's log index.
     SnapshotViewReopened,
+    /// A node does not try to reach a peer through a third one.
+    NothingRelayed,
+    /// A node that is isolated, or whose disk hangs, keeps its task queues.
+    UnfitBrokerKept,
+    /// A replica counts as live and as redundancy whenever its node responds.
+    RespondingCountsAsLive,
+    /// A full disk keeps its replicas if each of them is small.
+    SmallReplicasKept,
+    /// A snapshot is exported only if the disk has its whole reserve.
+    ExportNeedsReserve,
+    /// A group whose voters have all restarted elects its leader in the next term.
+    ColdStartInNextTerm,
     /// A leader keeps no log for a replica that does not respond.
     AbsentReplicaForgotten,
     /// The log that is kept for an absent replica is limited only by the size of its shard.

@@ -38,7 +38,8 @@ pub struct DiskCopy {
 
 impl DiskCopy {
     fn of(world: &Arc<World>, original: &Arc<SimNode>) -> Self {
-        let machine = original.copy(original.number + COPY_OFFSET, world.started_at, copies::wiretap(world));
+        let machine = original.copy(original.number + COPY_OFFSET, world.started_at);
+        machine.wiretap.get_or_init(|| copies::wiretap(world));
         let (events, node_events) = mpsc::unbounded_channel();
         Self {
             machine: Arc::new(machine),

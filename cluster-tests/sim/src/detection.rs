@@ -31,6 +31,12 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::StuckIndexKept => &["consistency"],
         Bug::FailedOfferClaimed | Bug::EarlyClaimsKept => &["early-offers"],
         Bug::SnapshotViewReopened => &["snapshots", "consistency"],
+        Bug::NothingRelayed
+        | Bug::UnfitBrokerKept
+        | Bug::RespondingCountsAsLive
+        | Bug::SmallReplicasKept
+        | Bug::ExportNeedsReserve => &["lasting", "liveness"],
+        Bug::ColdStartInNextTerm => &["copies"],
         Bug::AbsentReplicaForgotten | Bug::KeptLogIgnoresDisk | Bug::LogPurgedDuringSnapshot => &["absence"],
         Bug::RunOwnerUnchecked
         | Bug::StaleMetadataFinal

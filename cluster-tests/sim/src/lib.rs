@@ -27,6 +27,7 @@ mod counters;
 pub mod detection;
 mod internet;
 pub mod invariants;
+mod lasting;
 mod ledger;
 pub mod linear;
 mod nemesis;

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::NAMESPACE;
+use super::lasting::LastingFault;
 use super::node::{CAPACITY, NodeEvent, SimNode};
 use super::options::Fault;
 use super::rng::Rng;
@@ -166,7 +167,9 @@ fn is_injected_disk_error(world: &World, why: &str) -> bool {
         (Fault::CrashInWrite, "the power is off"),
     ];
     let cut = world.options.targeted_power_cuts && why.contains("the power is off");
-    cut || reasons.iter().any(|(fault, reason)| world.options.faults.contains(fault) && why.contains(reason))
+    let is_filled = world.options.lasting_fault == Some(LastingFault::FullDisk) && why.contains("disk is full");
+    cut || is_filled
+        || reasons.iter().any(|(fault, reason)| world.options.faults.contains(fault) && why.contains(reason))
 }
 
 pub fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {
@@ -195,7 +198,8 @@ pub fn heal(world: &Arc<World>) {
     world.call_faults.heal();
     for node in world.nodes() {
         node.resume();
-        node.disk.set_capacity(CAPACITY);
+        node.disk.set_capacity(node.capacity);
+        node.disk.fill(None);
         node.disk.set_sync_delay(Duration::ZERO);
         node.disk.cut_power_at(None);
         node.store().set_full(false);
@@ -313,7 +317,7 @@ async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<
             let (node, length) = (Arc::clone(node), rng.millis(500..=5_000));
             tokio::spawn(async move {
                 sleep(length).await;
-                node.disk.set_capacity(CAPACITY);
+                node.disk.set_capacity(node.capacity);
                 node.store().set_full(false);
             });
         }

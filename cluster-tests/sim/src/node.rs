@@ -33,7 +33,7 @@ use super::store_files::ModelFiles;
 use super::wiretap::Wiretap;
 use super::world::World;
 
-/// Disk capacity in bytes. It is small so that crashes and full disks are cheap to simulate.
+/// The usual disk capacity in bytes. It is small so that crashes and full disks are cheap to simulate.
 pub const CAPACITY: u64 = 64 << 20;
 pub const DATA: &str = "/data";
 
@@ -53,6 +53,8 @@ pub struct SimNode {
     pub number: u64,
     pub host: String,
     pub disk: ModelVfs,
+    /// The size of the disk, unless a fault has changed it.
+    pub capacity: u64,
     pub clock: Arc<SimClock>,
     /// Whether the disk was deliberately corrupted. If so, the node is allowed to exit and may be replaced.
     pub corrupted: AtomicBool,
@@ -104,9 +106,9 @@ impl Entropy for Seeded {
 
 impl SimNode {
     /// Creates a machine with an empty disk.
-    pub fn new(number: u64, seed: u64, clock: SimClock) -> Self {
+    pub fn new(number: u64, seed: u64, capacity: u64, clock: SimClock) -> Self {
         let disk = ModelVfs::new(Rng::of(seed, &format!("disk {number}")).next());
-        disk.set_capacity(CAPACITY);
+        disk.set_capacity(capacity);
         let store = Mutex::new(Arc::new(Self::fresh_store(&disk)));
         let host = host(number);
         let (corrupted, state) = (AtomicBool::new(false), Mutex::default());
@@ -115,6 +117,7 @@ impl SimNode {
             number,
             host,
             disk,
+            capacity,
             clock: Arc::new(clock),
             corrupted,
             installed_level,
@@ -127,15 +130,15 @@ impl SimNode {
     }
 
     /// Creates a machine with a snapshot of this one's disk and none of its faults.
-    pub fn copy(&self, number: u64, started_at: tokio::time::Instant, wiretap: Wiretap) -> Self {
+    pub fn copy(&self, number: u64, started_at: tokio::time::Instant) -> Self {
         let disk = self.disk.fork(number);
         disk.crash();
         disk.cut_power_at(None);
-        disk.set_capacity(CAPACITY);
+        disk.set_capacity(self.capacity);
         let store = self.store().durable_copy_on(Arc::new(disk.clone()));
         store.set_full(false);
         let store = Mutex::new(Arc::new(store));
-        Self { disk, store, wiretap: wiretap.into(), ..Self::new(number, 0, SimClock::new(started_at)) }
+        Self { disk, store, ..Self::new(number, 0, self.capacity, SimClock::new(started_at)) }
     }
 
     pub fn fresh_store(disk: &ModelVfs) -> ModelStore {
@@ -144,6 +147,10 @@ impl SimNode {
 
     pub fn up(&self) -> Option<Running> {
         self.state.lock().up.clone()
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.up().is_some_and(|up| up.internals.health.is_ready())
     }
 
     /// Returns the node if it accepts client calls, which it still does early in a graceful shutdown.
@@ -438,6 +445,7 @@ impl SimNode {
 
 fn tuning(options: &Options) -> Tuning {
     Tuning {
+        uses_relays: options.uses_relays,
         log: LogOptions {
             segment_bytes: options.segment_kib << 10,
             spare_segments: 1,

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::lasting::LastingFault;
 use super::rng::Rng;
 
 /// A kind of fault that the nemesis can inject.
@@ -139,6 +140,12 @@ pub struct Options {
     pub idle_period: bool,
     /// Whether a node is absent for minutes after the workload, while the disks are small; see `absence.rs`.
     pub long_absences: bool,
+    /// The fault that one node keeps after the others are healed; see `lasting.rs`.
+    pub lasting_fault: Option<LastingFault>,
+    /// Whether nodes use relays. Many scenarios keep a node's metadata stale by cutting one link.
+    pub uses_relays: bool,
+    /// Whether each disk has a random size.
+    pub unequal_disks: bool,
     /// Number of workers.
     pub workers: u64,
     /// Number of workflows that clients start.
@@ -222,6 +229,9 @@ impl Options {
             waiters: waits.per_mille(500),
             idle_period: waits.per_mille(250),
             long_absences: false,
+            lasting_fault: None,
+            uses_relays: false,
+            unequal_disks: false,
             workers: rng.between(2..=3),
             workflows: rng.between(8..=24) * if seed % 20 == 16 { 8 } else { 1 },
             sticky: rng.per_mille(500),
@@ -252,8 +262,8 @@ impl Options {
     }
 
     /// Gives seven seeds in eight splits, and one in four zones. One in eight gets slow snapshots and an operator who
-    /// resizes the cluster, another long absences, and one in 32 a large cluster. Those are few because a run costs CPU
-    /// time for each replica and second.
+    /// resizes the cluster, another long absences, two a lasting fault, and one in 32 a large cluster. Those are few
+    /// because a run costs CPU time for each replica and second.
     #[must_use]
     pub fn with_growth(mut self) -> Self {
         let mut rng = Rng::of(self.seed, "growth");
@@ -283,6 +293,12 @@ impl Options {
         }
         if self.nodes >= 5 && rng.per_mille(600) {
             self.faults.extend(vec![Fault::ChangeFactor; weight]);
+        }
+        (self.uses_relays, self.unequal_disks) = (true, true);
+        if [1, 4].contains(&(self.seed % 8)) {
+            // Long polls would get the errors that `waiters.rs` forbids in a healed cluster.
+            self.waiters = false;
+            self.lasting_fault = Rng::of(self.seed, "lasting fault").pick(&LastingFault::ALL).copied();
         }
         if self.seed % 8 == 6 { self.with_long_absences() } else { self }
     }

@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::invariants::replicas::{self, Replicas};
 use super::invariants::{
-    absence, coalescing, concurrency, durability, exactly_once, feature_levels, linearizability, lists, liveness,
-    ownership, readiness, rows, shutdown, timers, visibility, waiters,
+    absence, coalescing, concurrency, durability, exactly_once, feature_levels, lasting, linearizability, lists,
+    liveness, ownership, readiness, rows, shutdown, timers, visibility, waiters,
 };
 use super::ledger;
 use super::options::Options;
@@ -121,6 +121,9 @@ async fn phases(world: &Arc<World>) -> Option<String> {
         nemesis::heal(world);
         if let Some(upgrade) = upgrade {
             upgrade::finish(world, upgrade).await;
+        }
+        if let Some(fault) = world.options.lasting_fault {
+            lasting::run(world, fault, liveness::wait(world)).await;
         }
         world.ledger.known.lock().healed_since = Some(Instant::now());
         tokio::join!(liveness::wait(world), super::invariants::moves::wait(world));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bristlecone_migrate::temporal::Dialer;
@@ -20,7 +20,7 @@ use super::counters::Counters;
 use super::internet::Internet;
 use super::ledger::Ledger;
 use super::linear::Calls;
-use super::node::{NodeEvent, SimNode};
+use super::node::{CAPACITY, NodeEvent, SimNode};
 use super::options::{Options, Topology};
 use super::rng::Rng;
 use super::trace::Trace;
@@ -51,6 +51,8 @@ pub struct World {
     pub external_signal: Notify,
     /// Machines with copied disks; they are not among [`World::nodes`].
     pub copies: OnceLock<Vec<DiskCopy>>,
+    /// Whether clients connect only to ready nodes, as through a load balancer.
+    pub has_balancer: AtomicBool,
     nodes: Mutex<BTreeMap<u64, Arc<SimNode>>>,
     /// Number of machines ever created. Machine numbers are never reused.
     machines: AtomicU64,
@@ -82,6 +84,7 @@ impl World {
             event_sender,
             external_signal: Notify::new(),
             copies: OnceLock::new(),
+            has_balancer: AtomicBool::new(false),
             nodes: Mutex::default(),
             machines: AtomicU64::new(0),
             options,
@@ -122,7 +125,9 @@ impl World {
     /// Adds a machine with an empty disk and no process.
     pub fn add_machine(&self) -> Arc<SimNode> {
         let number = self.machines.fetch_add(1, Ordering::Relaxed) + 1;
-        let node = Arc::new(SimNode::new(number, self.options.seed, SimClock::new(self.started_at)));
+        let mebibytes = Rng::of(self.options.seed, &format!("size of disk {number}")).between(56..=160);
+        let capacity = if self.options.unequal_disks { mebibytes << 20 } else { CAPACITY };
+        let node = Arc::new(SimNode::new(number, self.options.seed, capacity, SimClock::new(self.started_at)));
         if self.options.topology == Topology::Regions {
             for other in self.nodes().iter().filter(|other| zone_of(other) != zone_of(&node)) {
                 self.network.set_latency(&node.host, &other.host, LATENCY);
@@ -131,6 +136,11 @@ impl World {
         }
         self.nodes.lock().insert(number, Arc::clone(&node));
         node
+    }
+
+    /// Adds a machine that was made elsewhere, without a process.
+    pub fn adopt(&self, node: &Arc<SimNode>) {
+        self.nodes.lock().insert(node.number, Arc::clone(node));
     }
 
     pub fn machines(&self) -> u64 {
@@ -159,13 +169,18 @@ impl World {
         node.crash(power);
     }
 
-    /// Connects to a random node, usually one that is up.
+    /// Connects to a random node; see [`World::pick_node`].
     pub fn service(&self, rng: &mut Rng) -> Service {
-        let all = self.nodes();
-        let running: Vec<_> = all.iter().filter(|node| node.up().is_some()).cloned().collect();
-        let from = if running.is_empty() || rng.per_mille(50) { &all } else { &running };
-        let node = rng.pick(from).cloned().expect("a cluster has machines");
-        self.service_of(node)
+        self.service_of(self.pick_node(rng))
+    }
+
+    /// Returns a random node, usually one that is up. With a balancer, it is a ready one if there is any.
+    pub fn pick_node(&self, rng: &mut Rng) -> Arc<SimNode> {
+        let (all, has_balancer) = (self.nodes(), self.has_balancer.load(Ordering::Relaxed));
+        let serves = |node: &&Arc<SimNode>| if has_balancer { node.is_ready() } else { node.up().is_some() };
+        let serving: Vec<_> = all.iter().filter(serves).cloned().collect();
+        let from = if serving.is_empty() || (!has_balancer && rng.per_mille(50)) { &all } else { &serving };
+        rng.pick(from).cloned().expect("a cluster has machines")
     }
 
     pub fn service_of(&self, node: Arc<SimNode>) -> Service {

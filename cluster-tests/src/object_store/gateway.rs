@@ -33,11 +33,11 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Forwards to a local `port`. Given `ca_file`, it serves https and writes the certificate to trust there.
-    pub fn start(port: u16, ca_file: Option<&Path>) -> Self {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    /// Forwards from `host` to a local `port`. Given `ca_file`, it serves https and writes the certificate there.
+    pub fn start(host: &str, port: u16, ca_file: Option<&Path>) -> Self {
+        let listener = std::net::TcpListener::bind((host, 0)).expect("a free port");
         listener.set_nonblocking(true).expect("a socket");
-        let tls = ca_file.map(acceptor);
+        let tls = ca_file.map(|ca_file| acceptor(host, ca_file));
         let scheme = if tls.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://{}", listener.local_addr().expect("bound"));
         let (mode, (running, dropped)) = (watch::Sender::new(Mode::Running), oneshot::channel::<()>());
@@ -59,8 +59,8 @@ impl Gateway {
     }
 }
 
-fn acceptor(ca_file: &Path) -> TlsAcceptor {
-    let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_string()]).expect("a certificate");
+fn acceptor(host: &str, ca_file: &Path) -> TlsAcceptor {
+    let identity = rcgen::generate_simple_self_signed([host.to_string()]).expect("a certificate");
     std::fs::write(ca_file, identity.cert.pem()).expect("write the certificate");
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
     let tls = rustls::ServerConfig::builder_with_provider(crate::secure::tls_provider());

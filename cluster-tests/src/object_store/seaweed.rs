@@ -9,8 +9,7 @@ use super::{BUCKET, ObjectStore, START_TIMEOUT, send};
 use crate::node::free_port;
 use crate::{needs, until};
 
-pub async fn s3() -> ObjectStore {
-    let mut store = ObjectStore::empty("s3");
+pub async fn s3(mut store: ObjectStore) -> ObjectStore {
     let (key, secret) = ("tester", format!("{:032x}", rand::random::<u128>()));
     // An administrator's first write would create a missing bucket.
     let credentials = json!([{ "accessKey": key, "secretKey": secret }]);

@@ -6,12 +6,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, Node, until};
 use bristlecone_tier::tier;
 use tokio::sync::oneshot;
+
+use super::wait_cli_success;
 
 const NODES: [usize; 3] = [1, 2, 3];
 /// How long the original nodes keep running after their directories are copied, so that the copies become outdated.
@@ -32,17 +34,6 @@ async fn pause_and_copy(original: &Node, copy: &Node) {
     fs::create_dir_all(&copy.dir).expect("created");
     let copied = Command::new("cp").arg("-R").arg(original.data_dir()).arg(copy.data_dir()).status();
     assert!(copied.expect("cp runs").success());
-}
-
-/// Waits until every group has a leader, and returns their terms.
-async fn terms(cluster: &Cluster) -> Vec<u64> {
-    until("a leader of every group", RECOVERY_TIMEOUT, || async {
-        let status = cluster.status().await?;
-        let groups = status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]);
-        let terms: Option<_> = groups.map(|group| Some(leader_of(&status, group)?.1.term)).collect();
-        terms.ok_or_else(|| anyhow::anyhow!("a group has no leader"))
-    })
-    .await
 }
 
 /// Copies each running node in turn. The copies get different ports and no seeds.
@@ -130,13 +121,18 @@ async fn copies_exit_and_originals_lose_nothing() {
 }
 
 /// In the `ci` tier, this is covered by `copies_exit_and_originals_lose_nothing` and the simulation scenario
-/// `repair-diverged-leader`.
+/// `copies-of-different-times`.
 #[tier(long, idle)]
 async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
     let mut originals = Cluster::start("ahead", 3).await;
     let api = Api::new(&originals.addresses());
     let mut copies = Cluster::empty("ahead-copies");
     for number in NODES {
+        // The last copy is also ahead by some elections.
+        for to in [1, 2, 3, 1, 2].into_iter().filter(|_| number == 3) {
+            let to = originals.id_of(to).await.to_string();
+            wait_cli_success(&originals, 1, &["transfer-leader", "--group", "2", "--to", &to]).await;
+        }
         // Enough for every shard.
         for id in (0..20).map(|count| format!("before-{number}-{count}")) {
             api.start(&id, "Kept", "unpolled", &(), &id).await.expect("started");
@@ -145,18 +141,10 @@ async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
         pause_and_copy(originals.node(number), copies.node(number)).await;
         originals.node(number).resume();
     }
-    let last_terms = terms(&originals).await;
     originals.kill_all();
     seed_each_other(&mut copies);
-    // A slow copy causes elections. The majority must get past their terms, or the third copy would overrule it.
-    loop {
-        for number in [1, 2] {
-            copies.node(number).start().expect("spawn the server");
-        }
-        if terms(&copies).await.iter().zip(&last_terms).all(|(now, last)| now > last) {
-            break;
-        }
-        copies.kill_all();
+    for number in [1, 2] {
+        copies.node(number).start().expect("spawn the server");
     }
     let api = Api::new(&[copies.address(1)]);
     let ids: Vec<String> = (0..20).map(|count| format!("after-{count}")).collect();

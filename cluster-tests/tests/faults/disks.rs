@@ -1,6 +1,7 @@
 //! A node with a full disk sheds load, reports it, and recovers by itself.
 
-use std::fs::File;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -10,6 +11,7 @@ use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::{RegisterNamespaceRequest, StartWorkflowExecutionRequest};
+use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 use bristlecone_tier::tier;
 use rand::distr::{Alphanumeric, SampleString};
 use tokio::time::Instant;
@@ -53,8 +55,12 @@ async fn disks_fill_up() {
             harness.record_outage(&led);
         }
         let (api, id) = (Api::once(&harness.cluster.address(victim)), format!("round-{round}"));
-        let rejected = api.start(&id, "W", "q", &(), &id).await.expect_err("the disk is full");
-        assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected:?}");
+        if full.len() == 1 {
+            api.start(&id, "W", "q", &(), &id).await.expect("the other disks have room");
+        } else {
+            let rejected = api.start(&id, "W", "q", &(), &id).await.expect_err("the disks are full");
+            assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected:?}");
+        }
         // Leaders may still be moving, so these calls retry.
         let retrying = Api::new(&[harness.cluster.address(victim)]);
         retrying.signal("before", "s", &1, &id).await.expect("existing workflows accept small signals");
@@ -164,6 +170,40 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
         until("a start", SETTLE_TIMEOUT, || start_other(&id, 1_000_000)).await;
     }
     cluster.assert_no_node_exited();
+}
+
+#[tier(ci, needs(root))]
+async fn a_compaction_that_meets_a_full_disk_does_not_stop_the_store() {
+    let mut cluster = Cluster::unstarted("failed-compaction", 1);
+    let node = cluster.node(1);
+    node.mount_disk(1 << 30);
+    let store = RocksStore::open(&node.data_dir(), RocksOptions::server()).expect("opened");
+    let write_and_flush = |rows: u32| {
+        let (mut batch, mut value) = (BatchBuilder::new(), [0; 2_000]);
+        for key in 0..rows {
+            rand::fill(&mut value);
+            batch.put(&key.to_be_bytes(), &value);
+        }
+        store.write(&[batch.finish().expect("valid")]).and_then(|()| store.flush())
+    };
+    let tables = || {
+        let paths = fs::read_dir(node.data_dir()).expect("listed").flatten().map(|entry| entry.path());
+        paths.filter(|path| path.extension().is_some_and(|it| it == "sst")).collect::<BTreeSet<_>>()
+    };
+    // A compaction may finish before the disk is full.
+    until("a compaction to fail", SETTLE_TIMEOUT, || async {
+        write_and_flush(20_000).and_then(|()| write_and_flush(20_000)).expect("flushed");
+        let (inputs, began) = (tables(), Instant::now());
+        store.compact().expect("requested");
+        while tables() == inputs && began.elapsed() < SETTLE_TIMEOUT {}
+        node.disk().fill();
+        sleep_for(Duration::from_secs(1)).await;
+        let has_failed = tables().is_superset(&inputs);
+        node.disk().free_space();
+        if has_failed { Ok(()) } else { Err("it has finished") }
+    })
+    .await;
+    write_and_flush(10).expect("the disk has room again");
 }
 
 #[tier(ci, needs(root))]

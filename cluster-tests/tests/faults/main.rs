@@ -10,6 +10,7 @@ mod corruption;
 mod crashes;
 mod disks;
 mod fsync;
+mod lasting;
 mod members;
 mod moves;
 mod network;

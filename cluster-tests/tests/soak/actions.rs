@@ -22,15 +22,17 @@ pub enum Action {
     Kill,
     Stall,
     Idle,
+    LastingFault,
 }
 
 impl Soak {
-    /// Returns every action in a random order. A short round lacks the two slowest, which have tests of their own.
+    /// Returns every action in a random order. A short round lacks the slowest, which have tests of their own.
     pub fn draw_round(&mut self, is_short: bool) -> Vec<Action> {
         use Action::*;
-        let mut actions = [Resize, Resize, Replace, RollingRestart, Kill, Stall, Idle];
+        let mut actions = [Resize, Resize, Replace, RollingRestart, Kill, Stall, Idle, LastingFault, LastingFault];
         actions.shuffle(&mut self.random);
-        actions.into_iter().filter(|action| !(is_short && matches!(action, Replace | RollingRestart))).collect()
+        let is_slow = |action: &Action| matches!(action, Replace | RollingRestart | LastingFault);
+        actions.into_iter().filter(|action| !(is_short && is_slow(action))).collect()
     }
 
     pub async fn perform(&mut self, action: Action) {
@@ -42,6 +44,7 @@ impl Soak {
             Action::Kill => self.kill(&self.cluster.numbers()).await,
             Action::Stall => self.stall(&self.cluster.numbers()).await,
             Action::Idle => self.idle().await,
+            Action::LastingFault => self.keep_fault().await,
         }
     }
 
@@ -150,7 +153,7 @@ impl Soak {
         self.applications.resume().await;
     }
 
-    fn draw_node(&mut self, candidates: &[usize]) -> usize {
+    pub fn draw_node(&mut self, candidates: &[usize]) -> usize {
         *candidates.choose(&mut self.random).expect("there are candidates")
     }
 

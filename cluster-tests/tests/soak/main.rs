@@ -6,6 +6,7 @@
 mod actions;
 mod applications;
 mod data;
+mod lasting;
 mod watchers;
 mod zones;
 
@@ -19,7 +20,7 @@ use bristlecone_cluster_tests::backup::{self, Backups};
 use bristlecone_cluster_tests::balancer::Balancer;
 use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::mode::setting;
-use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, until};
+use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, disk, until};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, ListArchivedWorkflowExecutionsRequest,
@@ -52,7 +53,7 @@ struct Soak {
     peak_mib: u64,
 }
 
-#[tier(ci, slow, needs(go_sdk, haproxy, python_sdk, seaweedfs))]
+#[tier(ci, slow, needs(go_sdk, haproxy, python_sdk, root, seaweedfs))]
 async fn applications_see_nothing_of_operations_and_faults() {
     let duration = Duration::from_secs(60 * setting("BRISTLECONE_SOAK_MINUTES", 0));
     let mut soak = Soak::start(duration, NODES_MAX, false).await;
@@ -76,7 +77,12 @@ impl Soak {
         // Each node has that much even in the largest cluster.
         let megabytes = setting("BRISTLECONE_SOAK_MEGABYTES", 15) * (nodes_max / NODES_MIN) as u64;
         println!("seed {seed}; storing {megabytes} MB");
-        let (store, mut cluster) = (ObjectStore::s3().await, Cluster::secured("soak", nodes_max));
+        let (store, mut cluster) = if has_zones {
+            (ObjectStore::s3().await, Cluster::secured("soak", nodes_max))
+        } else {
+            let cluster = Cluster::on_machines_with("soak", nodes_max, disk::SIZE + (megabytes << 22)).secure();
+            (ObjectStore::s3_in(cluster.network()).await, cluster)
+        };
         let backups = Backups::in_store(&store).encrypted(cluster.certs().dir.join("backup.key"));
         configure(&mut cluster, &store, &backups);
         let balancer = Balancer::start(&mut cluster);

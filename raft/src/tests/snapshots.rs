@@ -62,7 +62,7 @@ fn installs_of(cluster: &Cluster, group: GroupId) -> usize {
 /// Returns the request that opens transfer 7 of group 1.
 fn stream_open(cluster: &Cluster) -> SnapshotOpen {
     let (vote, state) = (Some(Default::default()), Some(cluster.group(1, 1).inner.shared.applied().to_record()));
-    SnapshotOpen { transfer: 7, vote, state, extent: None }
+    SnapshotOpen { transfer: 7, vote, state, extent: None, estimated_bytes: 0 }
 }
 
 /// Delivers a file of one chunk to that transfer.
@@ -283,6 +283,8 @@ async fn transfer_pauses_only_while_the_group_is_busy_and_the_log_is_short() {
 async fn receiver_abandons_a_transfer_before_its_disk_is_full() {
     let cluster = loaded(51, 4, 5).await;
     let (snapshots, vfs) = (&cluster.groups(4).node.snapshots, &cluster.node(4).vfs);
+    let refused = snapshots.open(1, &SnapshotOpen { estimated_bytes: 1 << 50, ..stream_open(&cluster) });
+    assert!(refused.is_err_and(|reason| reason.contains("more free disk space")));
     snapshots.open(1, &stream_open(&cluster)).expect("opened");
     send_file(snapshots, 0, false).await.expect("the first file");
     let space = vfs.space(Path::new("/data/snapshots")).expect("a directory");

@@ -106,6 +106,14 @@ groups:
           summary: "{{ $labels.instance }} cannot reach a quorum, but other nodes can."
           runbook_url: docs/operate/runbook.md#bristleconenodecutoff
 
+      - alert: BristleconeLinkDown
+        expr: peer_relayed{job=~".*bristlecone.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reaches node {{ $labels.peer }} only through another node."
+          runbook_url: docs/operate/runbook.md#bristleconelinkdown
+
       - alert: BristleconeNodeNotScraped
         expr: |
           up{job=~".*bristlecone.*"} == 0
@@ -265,6 +273,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no room for a second copy of its store."
           runbook_url: docs/operate/runbook.md#bristleconediskhalffull
+
+      - alert: BristleconeDiskHung
+        expr: storage_hung_seconds{job=~".*bristlecone.*"} > 120
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has completed no write for {{ $value | humanizeDuration }}."
+          runbook_url: docs/operate/runbook.md#bristleconediskhung
 
       - alert: BristleconeDiskSlow
         expr: |

@@ -36,6 +36,8 @@ pub(super) struct Lifetime {
     goaway: Option<Instant>,
     /// When the client's certificate stops being trusted, if it has one.
     trusted_until: Option<Instant>,
+    /// When the node asked its clients to reconnect, because it is unready.
+    reconnect_at: Option<Instant>,
 }
 
 /// The next action for a connection. The strings are reasons, used as metric labels.
@@ -49,12 +51,17 @@ pub(super) enum Step {
 impl Lifetime {
     /// Starts the timers. `jitter` multiplies the maximum age.
     pub fn new(accepted: Instant, jitter: f64) -> Self {
-        Self { accepted, jitter, goaway: None, trusted_until: None }
+        Self { accepted, jitter, goaway: None, trusted_until: None, reconnect_at: None }
     }
 
     /// Closes the connection `time_left` after `now`, whatever calls are in flight.
     pub fn trust_for(&mut self, now: Instant, time_left: Duration) {
         self.trusted_until = Some(now + time_left.min(NEVER));
+    }
+
+    /// Sends GOAWAY if the connection is older than the node's last `request` to reconnect.
+    pub fn follow_reconnect_request(&mut self, request: Option<Instant>) {
+        self.reconnect_at = request.filter(|at| *at > self.accepted);
     }
 
     /// Decides the next step. `stopping` is when the node began to close its connections.
@@ -85,6 +92,7 @@ impl Lifetime {
             (progress.unread_since.map(|since| since + UNREAD_TIME_MAX), Step::Close("unread_response")),
             (stopping.filter(|_| is_open), Step::GoAway("shutdown")),
             (drained, Step::Close("drain_timeout")),
+            (self.reconnect_at.filter(|_| is_open && progress.has_handshake), Step::GoAway("unready")),
             (is_open.then(|| self.expiry(settings)), Step::GoAway("age")),
             ((is_open && is_idle).then(|| idle_since + limit(settings.idle_ms)), Step::GoAway("idle")),
             (graced.map(|at| at + limit(settings.grace_ms)), Step::Close("grace_timeout")),
@@ -189,6 +197,18 @@ mod tests {
         assert_eq!(steps(default, called_at(17), Some(20)), closed_at(27));
         assert_eq!(steps(default, called_at(2), Some(20)), closed_at(21));
         assert_eq!(steps(default, |_| IDLE, Some(20)), closed_at(21));
+    }
+
+    #[test]
+    fn a_request_to_reconnect_applies_to_earlier_connections() {
+        let (start, settings) = (Instant::now(), ConnectionSettings::default());
+        let at = |second| start + Duration::from_secs(second);
+        let mut lifetime = Lifetime::new(at(5), 1.0);
+        lifetime.follow_reconnect_request(Some(at(4)));
+        assert_eq!(lifetime.step(at(5), &settings, &BUSY, None), Step::ServeUntil(at(10)));
+        lifetime.follow_reconnect_request(Some(at(6)));
+        assert_eq!(lifetime.step(at(6), &settings, &BUSY, None), Step::GoAway("unready"));
+        assert_eq!(lifetime.step(at(6), &settings, &BUSY, None), Step::ServeUntil(at(11)));
     }
 
     #[test]

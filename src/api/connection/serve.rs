@@ -18,6 +18,7 @@ use std::time::Duration;
 use bristlecone_base::config::{ConnectionSettings, DynamicConfig, Settings};
 use bristlecone_base::listen::{FileBudget, Pool, Slot};
 use bristlecone_base::memory::Plan;
+use bristlecone_base::node_health::Health;
 use bristlecone_base::time_slice::{Queue, TimeSlice};
 use bristlecone_base::tls::{self, Accepted, Listener, Port, ServerTls, VerifiedClient};
 use bristlecone_storage::runtime::Tasks;
@@ -78,6 +79,8 @@ pub struct Options {
     pub streams_max: u32,
     /// The settings that can change while the port is served.
     pub dynamic: Arc<DynamicConfig>,
+    /// When the node last asked its clients to reconnect.
+    pub reconnect_requests: watch::Receiver<Option<Instant>>,
 }
 
 /// Responds to the requests of a port. It is a trait object, so that hyper's servers are compiled once for all ports.
@@ -119,7 +122,14 @@ impl Options {
             pools: Pools::new(STARTING_CONNECTIONS_MAX),
             streams_max: STARTING_STREAMS_MAX,
             dynamic: Arc::new(DynamicConfig::fixed(Settings::default())),
+            reconnect_requests: watch::channel(None).1,
         }
+    }
+
+    /// Returns the options for a port of a running node.
+    pub fn of(port: Port, pools: Pools, dynamic: &Arc<DynamicConfig>, health: &Health) -> Self {
+        let (dynamic, reconnect_requests) = (Arc::clone(dynamic), health.watch_reconnect_requests());
+        Self { port, pools, streams_max: STREAMS_MAX, dynamic, reconnect_requests }
     }
 }
 
@@ -258,6 +268,7 @@ impl Connection {
             if let Some(verified) = &verified {
                 lifetime.trust_for(Instant::now(), verified.time_left());
             }
+            lifetime.follow_reconnect_request(*self.options.reconnect_requests.borrow_and_update());
             client.set_polls_end(lifetime.polls_end(&settings));
             let progress = client.progress();
             match lifetime.step(Instant::now(), &settings, &progress, stopping) {
@@ -267,6 +278,7 @@ impl Connection {
                         biased;
                         () = sleep_until(until) => {}
                         Ok(()) = self.stopping.changed() => {}
+                        Ok(()) = self.options.reconnect_requests.changed() => {}
                         Some(()) = OptionFuture::from(verified.as_mut().map(VerifiedClient::follow_reload)) => continue,
                         ended = batch.drive(&mut http) => return matches!(ended, Ok(Ok(()))),
                     }

@@ -72,8 +72,8 @@ impl ConsolePort {
                 api: Api::new(frontend.clone()),
                 is_local_only: browsers::is_local_only(&listener, frontend.guard()),
             });
-            let dynamic = Arc::clone(frontend.dynamic());
-            let options = Options { port: Port::Http, pools, streams_max: STREAMS_MAX, dynamic };
+            let options = Options::of(Port::Http, pools, frontend.dynamic(), frontend.health());
+            let options = Options { streams_max: STREAMS_MAX, ..options };
             let handler: Handler =
                 Arc::new(move |request: http::Request<Body>| Arc::clone(&console).serve(request).boxed());
             connection::serve(listener, handler, options, frontend.tasks(), shutdown).await;

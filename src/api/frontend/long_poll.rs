@@ -159,7 +159,8 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
         // Without a pending response, the error is put off for as long as possible.
         let is_late = |end: Instant| Instant::now() + RETRY.longest_pause_after(failures) >= end;
         let can_end = || request.clone().pending(&frontend, call.progress.found()).is_some();
-        if is_late(abandon_at.unwrap_or(until).min(call.work_deadline())) || (is_late(until) && can_end()) {
+        let should_end = is_late(until) || frontend.health().has_requested_reconnects_since(call.started);
+        if is_late(abandon_at.unwrap_or(until).min(call.work_deadline())) || (should_end && can_end()) {
             break rejection;
         }
         if frontend.unless_draining(sleep(RETRY.pause_after(failures))).await.is_none() {

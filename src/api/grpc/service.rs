@@ -24,7 +24,7 @@ use tower::ServiceExt;
 use super::test_service::{TestCall, served_descriptors};
 use super::{access, codec, headers, status, temporal_admin, upload};
 use crate::auth::{Caller, Origin};
-use crate::connection::{self, Client, Handler, Options, Paid, Pools, Running, STREAMS_MAX, Sender, Unsent, Uploads};
+use crate::connection::{self, Client, Handler, Options, Paid, Pools, Running, Sender, Unsent, Uploads};
 use crate::frontend::admission::{AdmittedCall, Endpoint, GUEST_REQUEST_BYTES_MAX};
 use crate::frontend::rpcs::routes::{self, Entrance, Route};
 use crate::frontend::rpcs::{self, OPERATOR_SERVICE, SMALL_REQUEST_BYTES_MAX, WORKFLOW_SERVICE};
@@ -75,8 +75,7 @@ impl ApiService {
     /// Serves the API port until `shutdown` completes and its connections are closed.
     pub fn listen<'a>(&'a self, listener: Listener, pools: Pools, shutdown: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let dynamic = Arc::clone(self.frontend.dynamic());
-            let options = Options { port: Port::Api, pools, streams_max: STREAMS_MAX, dynamic };
+            let options = Options::of(Port::Api, pools, self.frontend.dynamic(), self.frontend.health());
             let service = self.clone();
             let handler: Handler = Arc::new(move |request| service.respond(request));
             tokio::select! {

@@ -22,7 +22,7 @@ use super::openapi::Version;
 use super::transfer::Transfer;
 use super::{browsers, nexus, response};
 use crate::auth::Origin;
-use crate::connection::{self, Handler, Options, Pools, STREAMS_MAX, Uploads};
+use crate::connection::{self, Handler, Options, Pools, Uploads};
 use crate::frontend::Frontend;
 use crate::frontend::rpcs::routes;
 use crate::grpc::ApiService;
@@ -54,8 +54,7 @@ impl HttpService {
                 api: Api::new(frontend.clone()),
                 is_local_only: browsers::is_local_only(&listener, frontend.guard()),
             });
-            let dynamic = Arc::clone(frontend.dynamic());
-            let options = Options { port: Port::Http, pools, streams_max: STREAMS_MAX, dynamic };
+            let options = Options::of(Port::Http, pools, frontend.dynamic(), frontend.health());
             let handler: Handler =
                 Arc::new(move |request: http::Request<Body>| Arc::clone(&shared).serve(request).boxed());
             connection::serve(listener, handler, options, frontend.tasks(), shutdown).await;

@@ -14,6 +14,8 @@ use bristlecone_storage::state::Usage;
 use bristlecone_storage::vfs::{FileType, Open, Space, Vfs};
 use parking_lot::Mutex;
 
+use super::growth::Growth;
+
 const FREE_BYTES_MIN: u64 = 1 << 30;
 const MIB: u64 = 1 << 20;
 /// The ballast takes a sixteenth of the disk, in whole MiB up to this size.
@@ -39,7 +41,14 @@ impl Room {
     /// Below this, a replica takes no more entries if its shard can do without it.
     pub const FOR_REPLICATION: Self = Self(25);
     /// A node that has fallen below [`Room::FOR_NEW_WORK`] recovers here.
-    const FOR_RECOVERY: Self = Self(125);
+    pub const FOR_RECOVERY: Self = Self(125);
+
+    /// Returns the free bytes with which a disk of `disk_bytes` has this room. Its node needs `working_bytes` for its
+    /// ballast, flushes and compactions.
+    pub fn free_bytes(self, disk_bytes: u64, working_bytes: u64) -> u64 {
+        let reserve = free_min(Space { free: 0, total: disk_bytes });
+        (reserve * u64::from(self.0)).div_ceil(100).saturating_add(working_bytes)
+    }
 }
 
 /// Tracks the disk usage of the data directory and manages its ballast file.
@@ -49,21 +58,23 @@ pub struct Disk {
     /// The data directory, or `None` for an in-memory node.
     dir: Option<PathBuf>,
     last: Mutex<Measurement>,
+    growth: Mutex<Growth>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Measurement {
     used: u64,
     space: Space,
-    /// The free bytes that are not needed for the ballast, flushes and compactions.
+    /// The free bytes that are needed for the ballast, flushes and compactions, and the others.
+    working: u64,
     available: u64,
 }
 
 impl Disk {
     /// Creates a monitor for `dir`, which is `None` for an in-memory node.
     pub fn new(vfs: Arc<dyn Vfs>, dir: Option<&Path>) -> Self {
-        let last = Measurement { used: 0, space: Space { free: 0, total: 0 }, available: u64::MAX };
-        Self { vfs, dir: dir.map(Path::to_path_buf), last: Mutex::new(last) }
+        let last = Measurement { used: 0, space: Space { free: 0, total: 0 }, working: 0, available: u64::MAX };
+        Self { vfs, dir: dir.map(Path::to_path_buf), last: Mutex::new(last), growth: Mutex::default() }
     }
 
     /// Prepares for a start, and returns whether the disk has enough space to try one.
@@ -86,12 +97,24 @@ impl Disk {
     pub fn check(&self, usage: Usage, shedding: bool) -> Option<String> {
         self.last.lock().used = usage.disk;
         let (dir, space) = self.measure()?;
-        let needed = self.adjust_ballast(dir, space) + usage.unflushed + usage.compaction;
-        let available = space.free.saturating_sub(needed);
-        *self.last.lock() = Measurement { used: usage.disk, space, available };
+        let working = self.adjust_ballast(dir, space) + usage.unflushed + usage.compaction;
+        let available = space.free.saturating_sub(working);
+        *self.last.lock() = Measurement { used: usage.disk, space, working, available };
+        self.growth.lock().record(available.saturating_sub(free_min(space)));
         (self.room() < if shedding { Room::FOR_RECOVERY } else { Room::FOR_NEW_WORK }).then(|| {
-            format!("the disk has {} MiB free, {} are needed", space.free >> 20, (free_min(space) + needed) >> 20)
+            let needed = Room::FOR_RECOVERY.free_bytes(space.total, working).div_ceil(MIB);
+            format!("the disk has {} MiB free, {needed} are needed", space.free / MIB)
         })
+    }
+
+    /// Returns the free bytes that the ballast, flushes and compactions need, as of the last check.
+    pub fn working_bytes(&self) -> u64 {
+        self.last.lock().working
+    }
+
+    /// Returns the time until new work stops at the present growth, if that can be told.
+    pub fn time_until_full(&self) -> Option<Duration> {
+        self.growth.lock().time_left()
     }
 
     /// Returns the room as of the last check.

@@ -4,16 +4,19 @@
 
 pub mod clocks;
 mod disk;
+mod growth;
 pub mod quorum;
 mod read_failures;
 mod repair;
 pub mod stall;
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bristlecone_proto::node::{FileProblems, StopPhase};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 pub use clocks::Clocks;
 pub use disk::{Disk, Room, free_min};
@@ -32,11 +35,15 @@ pub struct Health {
     /// Whether the local metadata has caught up with the cluster since this process started.
     caught_up: AtomicBool,
     shedding: Mutex<String>,
-    /// Whether new workflows are rejected because the disk is nearly full.
-    rejects_starts: AtomicBool,
+    is_disk_full: AtomicBool,
+    /// Whether some shard has a quorum with disk space for new workflows, even if this node has none.
+    has_room_elsewhere: AtomicBool,
+    disk_hung_for: Mutex<Option<Duration>>,
     /// Why the node rejects all client calls, if it does.
     not_serving_reason: RwLock<Option<String>>,
     stop_phase: watch::Sender<StopPhase>,
+    /// When the clients were last asked to reconnect.
+    reconnect_request: watch::Sender<Option<Instant>>,
     retire: Notify,
     file_problems: Mutex<FileProblems>,
 }
@@ -50,9 +57,12 @@ impl Default for Health {
             has_been_ready: AtomicBool::new(false),
             caught_up: AtomicBool::new(false),
             shedding: Mutex::default(),
-            rejects_starts: AtomicBool::new(false),
+            is_disk_full: AtomicBool::new(false),
+            has_room_elsewhere: AtomicBool::new(false),
+            disk_hung_for: Mutex::default(),
             not_serving_reason: RwLock::default(),
             stop_phase: watch::Sender::new(StopPhase::Running),
+            reconnect_request: watch::Sender::new(None),
             retire: Notify::new(),
             file_problems: Mutex::default(),
         }
@@ -138,6 +148,21 @@ impl Health {
         self.ready.subscribe()
     }
 
+    /// Asks the connected clients to reconnect, so that a load balancer gives them another node.
+    pub fn request_reconnects(&self) {
+        self.reconnect_request.send_replace(Some(Instant::now()));
+    }
+
+    /// Subscribes to the time of the last [`Health::request_reconnects`].
+    pub fn watch_reconnect_requests(&self) -> watch::Receiver<Option<Instant>> {
+        self.reconnect_request.subscribe()
+    }
+
+    /// Returns whether the clients were asked to reconnect after `time`.
+    pub fn has_requested_reconnects_since(&self, time: Instant) -> bool {
+        self.reconnect_request.borrow().is_some_and(|at| at > time)
+    }
+
     /// Records that the local metadata includes everything that was committed before this process started.
     pub fn set_caught_up(&self) {
         self.caught_up.store(true, Ordering::Release);
@@ -165,26 +190,51 @@ impl Health {
         self.file_problems.lock().clone()
     }
 
-    /// Sets the reason for rejecting new workflows. An empty reason accepts them again.
+    /// Sets why the disk counts as full. An empty reason means that it has room again.
     pub fn set_shedding(&self, reason: &str) {
         let mut shedding = self.shedding.lock();
-        if *shedding != reason {
+        if shedding.is_empty() != reason.is_empty() {
             match reason {
-                "" => tracing::info!("accepting new workflows again"),
-                _ => tracing::warn!(reason, "rejecting new workflows"),
+                "" => tracing::info!("the disk has room again"),
+                _ => tracing::warn!(reason, "the disk is nearly full; shedding load"),
             }
-            *shedding = reason.to_string();
         }
-        self.rejects_starts.store(!reason.is_empty(), Ordering::Release);
+        reason.clone_into(&mut shedding);
+        self.is_disk_full.store(!reason.is_empty(), Ordering::Release);
     }
 
-    /// Returns why new workflows are rejected, or an empty string if they are accepted.
+    /// Returns why the disk counts as full, or an empty string if it does not.
     pub fn shedding(&self) -> String {
         self.shedding.lock().clone()
     }
 
-    /// Returns whether new workflows are rejected.
+    /// Returns whether the disk is so full that the node gives up its leaderships and its replicas.
+    pub fn is_disk_full(&self) -> bool {
+        self.is_disk_full.load(Ordering::Acquire)
+    }
+
+    /// Records whether some shard has a quorum with disk space for new workflows.
+    pub fn set_has_room_elsewhere(&self, has_room: bool) {
+        self.has_room_elsewhere.store(has_room, Ordering::Relaxed);
+    }
+
+    /// Returns whether new workflows are rejected without asking their shards, because none has disk space.
     pub fn rejects_starts(&self) -> bool {
-        self.rejects_starts.load(Ordering::Acquire)
+        self.is_disk_full() && !self.has_room_elsewhere.load(Ordering::Relaxed)
+    }
+
+    /// Records for how long a write has been waiting for a hung disk, or that the disk does not hang.
+    pub fn set_disk_hung_for(&self, time: Option<Duration>) {
+        let before = std::mem::replace(&mut *self.disk_hung_for.lock(), time);
+        match (before, time) {
+            (None, Some(time)) => tracing::error!(seconds = time.as_secs(), "the disk does not complete writes"),
+            (Some(time), None) => tracing::info!(seconds = time.as_secs(), "the disk completes writes again"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+    }
+
+    /// Returns for how long a write has been waiting, if the disk hangs.
+    pub fn disk_hung_for(&self) -> Option<Duration> {
+        *self.disk_hung_for.lock()
     }
 }

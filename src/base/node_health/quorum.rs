@@ -2,20 +2,84 @@
 //!
 //! # Contract
 //! A group needs a majority of each of its voter sets. It has two sets during a membership change, and otherwise one.
-//! An election is not a loss of quorum, because a majority is still live.
+//! An election is not a loss of quorum, because a majority is still live. [`ReplicaState`] is the one definition of
+//! what a replica can do for its group: a node that responds does not make its replicas live.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bristlecone_machine::reply::{self, Cause};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::node::NodeStatus;
 use bristlecone_proto::raft::GroupStatus;
+use bristlecone_storage::planted;
 use tokio::sync::watch;
 
 /// A replica that lacks more entries is far behind. A busy shard commits about this many per second.
 const LAG_ENTRIES_MAX: u64 = 1_000;
+/// With this median delay, a node may not respond within a lease.
+const DELAY_MS_MAX: u64 = 250;
 /// The end of the error for a lost quorum.
 const OPEN_OUTCOME: &str = ". A change that was in progress may still take effect";
+
+/// What a replica can do for its group, from the worst state to the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReplicaState {
+    /// Its node does not report it.
+    Down,
+    /// It has lost entries that it had acknowledged.
+    Suspended,
+    /// It takes no entries, as when its disk hangs or is full.
+    Stalled,
+    /// It votes, but takes entries only after a snapshot, which may take hours.
+    Copying,
+    /// It takes entries, but its node is so full or so slow that work would stop if the group depended on it.
+    Impaired,
+    /// The group can rely on it if another replica fails.
+    Sound,
+}
+
+impl ReplicaState {
+    /// Judges the replica on `node` by the report of the group's `leader`, its `own` report, and its node's `status`.
+    pub fn of(leader: &GroupStatus, node: u64, own: Option<&GroupStatus>, status: Option<&NodeStatus>) -> Self {
+        let Some(own) = own else { return Self::Down };
+        let own_state = if own.is_suspended() {
+            Self::Suspended
+        } else if planted!(RespondingCountsAsLive) {
+            Self::Sound
+        } else if own.refuses_entries || status.is_some_and(|status| status.disk_hung_ms > 0) {
+            Self::Stalled
+        } else if status.is_some_and(|status| !status.shedding.is_empty() || is_too_slow(status)) {
+            Self::Impaired
+        } else {
+            Self::Sound
+        };
+        own_state.min(Self::seen_by_leader(leader, node, own.last_index.max(own.applied_index)))
+    }
+
+    /// Returns whether the replica counts towards a quorum.
+    pub fn is_live(self) -> bool {
+        self >= Self::Copying
+    }
+
+    /// Returns whether it helps to commit an entry now.
+    pub fn is_replicating(self) -> bool {
+        self >= Self::Impaired
+    }
+
+    /// Judges a replica that is known to have the entries up to `held`.
+    fn seen_by_leader(leader: &GroupStatus, node: u64, held: u64) -> Self {
+        if leader.suspended.contains(&node) {
+            Self::Suspended
+        } else if leader.matched.get(&node).map_or(held, |matched| held.max(*matched)) < leader.purged_index {
+            Self::Copying
+        } else if leader.stalled_ms.contains_key(&node) && !planted!(RespondingCountsAsLive) {
+            Self::Stalled
+        } else {
+            Self::Sound
+        }
+    }
+}
 
 /// The voters of one group, split by whether they can take part in a quorum now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,9 +99,10 @@ pub struct LostQuorums {
 }
 
 impl Redundancy {
-    /// Assesses a group from a replica's report. A suspended voter does not vote, so it never counts as live.
-    pub fn of_group(status: &GroupStatus, is_live: impl Fn(u64) -> bool) -> Self {
-        Self::of_voters(&voter_sets(status), |node| is_live(node) && !status.suspended.contains(&node))
+    /// Assesses a group from one replica's report. A voter is live if it `responds`, unless that report says otherwise.
+    pub fn of_group(status: &GroupStatus, responds: impl Fn(u64) -> bool) -> Self {
+        let is_live = |node| responds(node) && ReplicaState::seen_by_leader(status, node, 0).is_live();
+        Self::of_voters(&voter_sets(status), is_live)
     }
 
     /// Assesses a group that needs a majority of each of `sets`.
@@ -123,6 +188,11 @@ pub fn for_read(mut rejection: Rejection) -> Rejection {
 /// Returns whether a replica whose log ends at index `held` lacks many of the `leader`'s entries, or needs a snapshot.
 pub fn is_far_behind(leader: &GroupStatus, held: u64) -> bool {
     leader.last_index.saturating_sub(held) > LAG_ENTRIES_MAX || held < leader.purged_index
+}
+
+/// Returns whether a node's timers or syncs are so late that a quorum cannot depend on it.
+pub fn is_too_slow(status: &NodeStatus) -> bool {
+    status.delay_ms >= DELAY_MS_MAX
 }
 
 /// Returns each set of voters that needs a majority. There are two during a membership change.

@@ -18,6 +18,10 @@ use tokio::time::Instant;
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A write to the state store may wait this long for its buffer, as it does under heavy load, without counting as late.
 pub const STORE_WAIT_MAX: Duration = Duration::from_millis(500);
+/// A disk hangs if a sync of the log takes this long, or a write to the state store, which also waits for compactions.
+pub const LOG_HUNG_AFTER: Duration = Duration::from_secs(5);
+/// See [`LOG_HUNG_AFTER`].
+pub const STORE_HUNG_AFTER: Duration = Duration::from_secs(30);
 /// Number of samples in the sliding window, which covers five seconds.
 const WINDOW_SAMPLES: usize = 20;
 /// A node is stalled if its median delay is at least `DELAY_MIN` and at least `PEER_FACTOR` times that of its peers.

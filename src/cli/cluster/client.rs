@@ -12,6 +12,9 @@ use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
 
 use super::super::Outcome;
 use super::Output;
@@ -20,6 +23,7 @@ use crate::output::{self, print_json, print_line};
 
 /// Timeout for quick requests. Commands that can take long set their own.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: RetryPolicy = RetryPolicy::constant("command", Duration::from_millis(1_250));
 /// Number of attempts of a call. Together they outlast an election.
 const ATTEMPTS: u32 = 4;
@@ -34,7 +38,7 @@ pub(crate) type Admin = AdminServiceClient<ApiChannel>;
 /// Connection and output flags shared by the operator commands.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Target {
-    /// API address of a node. If several are given, the first reachable one is used [default: 127.0.0.1:7233].
+    /// API address of a node. If several are given, the first ready one is preferred [default: 127.0.0.1:7233].
     #[arg(long, env = "TEMPORAL_ADDRESS", value_delimiter = ',', value_name = "HOST:PORT,...")]
     address: Vec<String>,
     #[command(flatten)]
@@ -61,7 +65,7 @@ impl Target {
         self.connection.resolve(&self.address)
     }
 
-    /// Connects to the first reachable node. `timeout` applies to each request on the connection.
+    /// Connects to the first ready node, or else to the first reachable one. `timeout` applies to each request.
     ///
     /// # Errors
     /// The connection settings are invalid, or no node is reachable. The message gives the reason for each address.
@@ -72,21 +76,28 @@ impl Target {
     /// Like [`Target::connect`], for a client of any service.
     pub(crate) async fn channel(&self, timeout: Duration) -> anyhow::Result<ApiChannel> {
         let connection = self.resolve()?;
-        let mut failures = Vec::new();
+        let (mut failures, mut unready) = (Vec::new(), None);
         for address in &connection.addresses {
             let channel = connection.connector.channel(address, Some(timeout))?;
             match connection.connector.check(address).await {
-                Ok(()) => return Ok(channel),
+                Ok(()) if connection.addresses.len() == 1 || is_ready(channel.clone()).await => return Ok(channel),
+                Ok(()) => drop(unready.get_or_insert(channel)),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
         }
-        bail!("cannot connect to any node ({})", failures.join("; "))
+        unready.ok_or_else(|| anyhow!("cannot connect to any node ({})", failures.join("; ")))
     }
 
-    /// Fetches the cluster status from the first reachable node, on a new connection.
+    /// Fetches the cluster status on a new connection.
     pub(crate) async fn status(&self) -> anyhow::Result<ClusterStatusResponse> {
         status(&mut self.connect(REQUEST_TIMEOUT).await?).await
     }
+}
+
+async fn is_ready(channel: ApiChannel) -> bool {
+    let checked =
+        tokio::time::timeout(READINESS_TIMEOUT, HealthClient::new(channel).check(HealthCheckRequest::default())).await;
+    matches!(checked, Ok(Ok(response)) if response.get_ref().status() == ServingStatus::Serving)
 }
 
 /// Returns a request that tells the node how long it may wait before it responds with its progress.

@@ -72,7 +72,11 @@ fn reported_faults(view: &ClusterView, status: &ClusterStatusResponse, report: &
     // A node that does not respond is reported once, and not by each of its peers.
     let running = report.unreachable_peers.iter().filter(|peer| status.nodes.contains_key(peer));
     let links = running.map(|peer| format!("{label} cannot connect to {}", view.node_label(*peer)));
-    let links = links.map(|summary| kinds::LINK_DOWN.found(summary).command("doctor"));
+    let relayed = report.relays.iter().filter(|(peer, _)| status.nodes.contains_key(peer)).map(|(peer, relay)| {
+        let (peer, relay) = (view.node_label(*peer), view.node_label(*relay));
+        format!("{label} cannot connect to {peer}, and reaches it through {relay}")
+    });
+    let links = links.chain(relayed).map(|summary| kinds::LINK_DOWN.found(summary).command("doctor"));
     let errors = report.file_problems.iter().flat_map(|files| &files.errors);
     let errors = errors.map(|error| kinds::CANNOT_RESTART.found(format!("{label} would fail to restart: {error}")));
     links.chain(errors).collect()
@@ -81,11 +85,14 @@ fn reported_faults(view: &ClusterView, status: &ClusterStatusResponse, report: &
 fn node_fault(view: &ClusterView, status: &ClusterStatusResponse, node: &NodeView) -> Option<Finding> {
     let label = view.node_label(node.id);
     Some(match node.health.as_str() {
+        _ if node.disk_hung_seconds > 0 => kinds::DISK_HUNG
+            .found(format!("the disk of {label} has completed no write for {} s", node.disk_hung_seconds)),
+        "no-quorum" | "unready" if !node.shedding.is_empty() => disk_full(&label, node),
         // The lost quorum is reported for its groups.
         "ready" | "no-quorum" => return None,
         "repairing" => kinds::NODE_REPAIRING
             .found(format!("{label} is repairing its state store: {} ({})", node.repair_progress, node.repair_reason)),
-        "shedding" => kinds::DISK_FULL.found(format!("{label} is shedding load: {}", node.shedding)),
+        "shedding" => disk_full(&label, node),
         "starting" | "unready" => kinds::NODE_UNREADY.found(format!("{label} is not ready: {}", node.unready_reason)),
         "stopping" => kinds::NODE_STOPPING.found(format!("{label} is stopping")),
         "wrong-cluster" => kinds::WRONG_CLUSTER.found(format!(
@@ -101,6 +108,12 @@ fn node_fault(view: &ClusterView, status: &ClusterStatusResponse, node: &NodeVie
             if is_removable { finding.command(format_args!("cluster remove {}", node.id)) } else { finding }
         }
     })
+}
+
+fn disk_full(label: &str, node: &NodeView) -> Finding {
+    kinds::DISK_FULL
+        .found(format!("{label} is shedding load: {}", node.shedding))
+        .command("cluster rebalance --dry-run")
 }
 
 /// Reports too few nodes once for the cluster, and each group that has fewer replicas than those nodes could hold.
@@ -158,7 +171,13 @@ fn replica_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
         let summary = format!("{name}: {label} lost entries that it had acknowledged; replace it with a new node");
         found.push(kinds::REPLICA_SUSPENDED.found(summary));
     }
-    for (node, entries) in &group.far_behind {
+    // A disk that hangs or is full is reported once, for its node.
+    let has_sound_disk = |node: &&NodeView| node.disk_hung_seconds == 0 && node.shedding.is_empty();
+    for node in view.nodes.iter().filter(|node| group.stalled.contains(&node.id)).filter(has_sound_disk) {
+        let summary = format!("{name}: the replica on {} takes no entries", view.node_label(node.id));
+        found.push(kinds::REPLICA_STALLED.found(summary).command("doctor"));
+    }
+    for (node, entries) in group.far_behind.iter().filter(|(node, _)| !group.stalled.contains(node)) {
         let summary = format!("{name}: the replica on {} is {entries} entries behind", view.node_label(*node));
         found.push(kinds::REPLICA_LAG.found(summary).command("doctor"));
     }

@@ -1,9 +1,9 @@
 //! Works out which failures the cluster survives now, and where its labels and settings fall short.
 //!
 //! # Contract
-//! A failure is survived if every voter set of every group keeps a majority of live voters that need no snapshot,
-//! whichever regions, zones or nodes fail. A member without a label could be anywhere, so one such voter rules out a
-//! claim about that label.
+//! A failure is survived if every voter set of every group keeps a majority of reliable voters, whichever regions,
+//! zones or nodes fail. A member without a label could be anywhere, so one such voter rules out a claim about that
+//! label.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +53,7 @@ pub(super) fn survives(nodes: &[NodeView], groups: &[GroupView]) -> String {
     for domain in [Domain::Region, Domain::Zone, Domain::Node] {
         let domains = domain.index(nodes);
         let sets = groups.iter().flat_map(|group| group.voter_sets.iter().map(move |set| (group, set)));
-        let count = sets.map(|(group, set)| tolerated(set, &group.replicating_voters, &domains)).min().unwrap_or(0);
+        let count = sets.map(|(group, set)| tolerated(set, &group.reliable_voters, &domains)).min().unwrap_or(0);
         // Surviving a region implies surviving a zone, and so on.
         if count > implied {
             implied = count;

@@ -149,6 +149,37 @@ fn a_replica_that_needs_a_snapshot_is_no_redundancy() {
 }
 
 #[test]
+fn a_node_that_only_responds_is_no_redundancy() {
+    type Fault = fn(&mut ClusterStatusResponse);
+    let faults: [(&str, usize, Fault); 6] = [
+        ("node-slow", 3, |status| change_node(status, 3, |node| node.delay_ms = 900)),
+        ("disk-hung", 2, |status| change_node(status, 3, |node| node.disk_hung_ms = 9_000)),
+        ("disk-full", 3, |status| change_node(status, 3, |node| node.shedding = "the disk is full".into())),
+        ("replica-stalled", 2, |status| status.nodes.get_mut(&1).unwrap().groups[1].stalled_ms = [(3, 9_000)].into()),
+        ("link-down", 3, |status| change_node(status, 1, |node| node.relays = [(3, 2)].into())),
+        ("link-down", 3, |status| change_node(status, 3, |node| node.unreachable_peers = vec![1])),
+    ];
+    for (kind, live, fault) in faults {
+        let mut status = three_nodes();
+        fault(&mut status);
+        let view = ClusterView::new(&status);
+        assert_eq!((view.survives.as_str(), view.groups[1].live_voters.len()), ("no failure", live), "{kind}");
+        assert_eq!(kinds_of(&status).iter().filter(|found| *found == kind).count(), 1, "{kind}");
+        status.nodes.remove(&2);
+        assert_eq!(ClusterView::new(&status).quorum_lost, live == 2, "{kind}");
+    }
+}
+
+#[test]
+fn warns_of_the_days_that_are_left_on_a_large_disk() {
+    let mut status = three_nodes();
+    change_node(&mut status, 1, |node| {
+        (node.disk_bytes, node.free_bytes, node.disk_full_in_seconds) = (8 << 40, 2 << 40, Some(9 * 86_400));
+    });
+    assert!(problems(&status)[0].summary.ends_with("will be full in 9 days at its present growth"));
+}
+
+#[test]
 fn removing_a_dead_node_leaves_the_cluster_under_replicated() {
     let mut status = three_nodes();
     status.members.retain(|member| member.node_id != 3);

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_base::node_health::quorum::{Redundancy, is_far_behind, voter_sets};
+use bristlecone_base::node_health::quorum::{Redundancy, ReplicaState, is_far_behind, voter_sets};
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_engine::metadata::{META_GROUP, locality, node_label, placement, voters_wanted};
 use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
@@ -13,6 +13,7 @@ use bristlecone_proto::node::ShardStatus;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Member, Shard};
+use bristlecone_storage::planted;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
@@ -109,6 +110,10 @@ pub struct NodeView {
     pub unready_reason: String,
     /// Why the node is shedding load. Empty if it is not.
     pub shedding: String,
+    /// For how long a write has been waiting for the node's disk, or 0 if that does not hang.
+    pub disk_hung_seconds: u64,
+    /// When the node's disk will be full at its present growth. `None` if that cannot be told.
+    pub disk_full_in_seconds: Option<u64>,
     /// The progress of the repair of the node's state store. Empty if there is none.
     pub repair_progress: String,
     /// The cause of the current or latest repair.
@@ -165,11 +170,11 @@ pub struct GroupView {
     /// Each set of voters that needs a majority. There are two during a membership change.
     #[serde(skip)]
     pub voter_sets: Vec<Vec<u64>>,
-    /// The voters that responded and are not suspended.
+    /// The voters that responded and are neither suspended nor stalled.
     pub live_voters: Vec<u64>,
-    /// The live voters that need no snapshot. The others cannot help to commit until they have it, which may take hours.
+    /// The voters on which the group can rely after a failure: they are sound, and all linked with each other.
     #[serde(skip)]
-    pub replicating_voters: Vec<u64>,
+    pub reliable_voters: Vec<u64>,
     /// The voters that are not live.
     pub missing_voters: Vec<u64>,
     /// Too few voters are live to elect a leader or commit.
@@ -184,6 +189,8 @@ pub struct GroupView {
     pub wanted: Vec<u64>,
     /// Replicas that lost entries which they had acknowledged.
     pub suspended: Vec<u64>,
+    /// Replicas that take no entries, although their nodes respond.
+    pub stalled: Vec<u64>,
     /// The replicas' rows differ, and no majority of them agrees.
     pub disputed: bool,
     /// Why the leader cannot commit. Empty if it can.
@@ -329,6 +336,8 @@ impl NodeView {
             unreachable_reason: failure.reason,
             unready_reason: node.unready_reason,
             shedding: node.shedding,
+            disk_hung_seconds: node.disk_hung_ms / 1_000,
+            disk_full_in_seconds: node.disk_full_in_seconds,
             repair_progress: repair.progress,
             repair_reason: repair.reason,
             recent_repairs: repair.recent_repairs,
@@ -364,10 +373,12 @@ impl GroupView {
         self.live_voters.iter().chain(&self.missing_voters).chain(&self.learners).copied().collect()
     }
 
-    /// Returns `leader`, `follower`, `learner`, `suspended` or `down` for one of the [holders](Self::holders).
+    /// Returns `leader`, `follower`, `learner`, `suspended`, `stalled` or `down` for one of the [holders](Self::holders).
     pub fn role(&self, node: u64) -> &'static str {
         if self.suspended.contains(&node) {
             "suspended"
+        } else if self.stalled.contains(&node) {
+            "stalled"
         } else if !self.replicas.contains_key(&node) && !self.live_voters.contains(&node) {
             "down"
         } else if self.leader == Some(node) {
@@ -392,7 +403,8 @@ impl GroupView {
         let leader = reports.iter().filter(leads).max_by_key(|(_, group)| group.term);
         let best = leader.or_else(|| reports.iter().max_by_key(|(_, group)| (group.term, group.applied_index)));
         let best = best.map(|(_, group)| (*group).clone()).unwrap_or_default();
-        let (voter_sets, redundancy) = redundancy(&best, id, mapped, shard, status);
+        let state = |node| replica_state(&best, node, [id, mapped], status);
+        let (voter_sets, redundancy) = redundancy(&best, id != mapped, shard, status, state);
         // A leader without a quorum leads nothing, even if it has not noticed yet.
         let leader = leader.filter(|_| redundancy.has_quorum());
         let factor = status.cluster.as_ref().map_or(0, |cluster| cluster.replication_factor);
@@ -405,9 +417,11 @@ impl GroupView {
         let replicas = best.voters.iter().chain(&best.learners).filter(|_| leader.is_some());
         let own_report = |node: u64| reports.iter().find(|(of, _)| *of == node).map(|(_, own)| *own);
         let lag = replicas.filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?))).collect();
-        let needs_snapshot = |node| own_report(node).is_some_and(|own| own.last_index < best.purged_index);
-        let sets: Vec<&[u64]> = voter_sets.iter().map(Vec::as_slice).collect();
-        let replicating = Redundancy::of_voters(&sets, |node| redundancy.live.contains(&node) && !needs_snapshot(node));
+        let sound = redundancy.live.iter().copied().filter(|node| state(*node) == ReplicaState::Sound);
+        let (sets, linked) = (Vec::from_iter(voter_sets.iter().map(Vec::as_slice)), linked(sound.collect(), status));
+        let reliable = Redundancy::of_voters(&sets, |node| linked.contains(&node));
+        let holders = best.voters.iter().chain(&best.learners).copied();
+        let stalled = holders.filter(|node| state(*node) == ReplicaState::Stalled).collect();
         // If no replica describes the shard, the map still does.
         let unreported = shard.filter(|_| best.voters.is_empty() && id == mapped);
         Self {
@@ -425,8 +439,9 @@ impl GroupView {
             voter_sets,
             quorum_lost: !redundancy.has_quorum(),
             under_replicated: redundancy.live.len() < voters_wanted(id, factor) && !is_development_server(status),
-            failures_tolerated: replicating.failures_tolerated.unwrap_or(0),
-            replicating_voters: replicating.live,
+            failures_tolerated: reliable.failures_tolerated.unwrap_or(0),
+            reliable_voters: reliable.live,
+            stalled,
             live_voters: redundancy.live,
             missing_voters: redundancy.down,
             learners: best.learners,
@@ -447,27 +462,47 @@ impl GroupView {
     }
 }
 
-/// Assesses a group from its most reliable report, and returns its voter sets too. A voter is live if it reports a
-/// replica that is not suspended. A replica of the parent counts for a new child, which each node opens by itself.
+/// Judges a node's replica of the first of `groups` that it reports. So a replica of the parent counts for a new child,
+/// which each node opens by itself.
+fn replica_state(best: &GroupStatus, node: u64, groups: [u64; 2], status: &ClusterStatusResponse) -> ReplicaState {
+    let reply = status.nodes.get(&node);
+    let own = groups.into_iter().find_map(|group| reply?.groups.iter().find(|own| own.group_id == group));
+    ReplicaState::of(best, node, own, reply.and_then(|reply| reply.node.as_ref()))
+}
+
+/// Drops those of `nodes` that have the most broken links with the others, until none is left. A relay does not count,
+/// because it could be the node that fails.
+fn linked(mut nodes: Vec<u64>, status: &ClusterStatusResponse) -> Vec<u64> {
+    let fails = |from: &u64, to: &u64| {
+        let report = status.nodes.get(from).and_then(|reply| reply.node.as_ref());
+        report.is_some_and(|it| it.unreachable_peers.contains(to) || it.relays.contains_key(to))
+    };
+    loop {
+        let broken = |node: &u64| nodes.iter().filter(|other| fails(node, other) || fails(other, node)).count();
+        let worst = nodes.iter().copied().filter(|node| broken(node) > 0).max_by_key(broken);
+        let Some(worst) = worst.filter(|_| !planted!(RespondingCountsAsLive)) else { return nodes };
+        nodes.retain(|node| *node != worst);
+    }
+}
+
+/// Assesses a group from its most reliable report, and returns its voter sets too.
 fn redundancy(
     best: &GroupStatus,
-    id: u64,
-    mapped: u64,
+    is_new_child: bool,
     shard: Option<&Shard>,
     status: &ClusterStatusResponse,
+    state: impl Fn(u64) -> ReplicaState,
 ) -> (Vec<Vec<u64>>, Redundancy) {
-    let is_live = |voter: u64| {
-        let report = |group: u64| status.nodes.get(&voter)?.groups.iter().find(|own| own.group_id == group);
-        report(id).or_else(|| report(mapped)).is_some_and(|own| !own.is_suspended())
-    };
+    let is_live = |voter: u64| state(voter).is_live();
     if !best.voters.is_empty() {
-        return (voter_sets(best).into_iter().map(<[u64]>::to_vec).collect(), Redundancy::of_group(best, is_live));
+        let sets = voter_sets(best);
+        return (sets.iter().map(|set| set.to_vec()).collect(), Redundancy::of_voters(&sets, is_live));
     }
     // If no replica knows the voters, only the metadata can name them.
     let members = status.members.iter().filter(|member| member.state() != State::Removed);
     let assigned: Vec<u64> =
         shard.map_or_else(|| members.map(|member| member.node_id).collect(), |shard| shard.replicas.clone());
-    let redundancy = Redundancy::of_voters(&[&assigned], |voter| id != mapped && is_live(voter));
+    let redundancy = Redundancy::of_voters(&[&assigned], |voter| is_new_child && is_live(voter));
     (vec![assigned], redundancy)
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bristlecone_base::node_health::clocks::CLOCK_SKEW_NANOS_MAX;
+use bristlecone_base::node_health::quorum::is_too_slow;
 use bristlecone_base::tls::format_time;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::node::{NodeStatus, StatusReply};
@@ -13,6 +14,8 @@ use super::{ClusterView, NodeView};
 
 /// A disk is low if less than a tenth of it is free, and less than this.
 const DISK_LOW_BYTES: u64 = 50 << 30;
+/// It is also low if it will be full within this time.
+const DISK_LOW_SECONDS: u64 = 14 * 24 * 3_600;
 
 /// Returns the warnings about the whole cluster, and then those about each node.
 pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Vec<Finding> {
@@ -103,9 +106,20 @@ fn maintenance(label: &str, node: &NodeView) -> Vec<Finding> {
 fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
     let mut found = Vec::new();
     // A node that sheds load is reported as unhealthy.
-    if node.free_bytes < (node.disk_bytes / 10).min(DISK_LOW_BYTES) && node.shedding.is_empty() {
+    let left = node.disk_full_in_seconds.filter(|seconds| *seconds < DISK_LOW_SECONDS);
+    if (node.free_bytes < (node.disk_bytes / 10).min(DISK_LOW_BYTES) || left.is_some()) && node.shedding.is_empty() {
         let (free, size) = (node.free_bytes >> 20, node.disk_bytes >> 20);
-        found.push(kinds::DISK_LOW.found(format!("the disk of {label} has only {free} of {size} MiB free")));
+        let growth = match left.map(|seconds| seconds / 3_600) {
+            None => String::new(),
+            Some(0..2) => ", and will be full within two hours at its present growth".to_string(),
+            Some(hours @ 2..48) => format!(", and will be full in {hours} hours at its present growth"),
+            Some(hours) => format!(", and will be full in {} days at its present growth", hours / 24),
+        };
+        found.push(kinds::DISK_LOW.found(format!("the disk of {label} has only {free} of {size} MiB free{growth}")));
+    }
+    if is_too_slow(node) && node.disk_hung_ms == 0 {
+        let summary = format!("{label} waits {} ms for its CPU or disk, so it is no redundancy", node.delay_ms);
+        found.push(kinds::NODE_SLOW.found(summary).command("doctor"));
     }
     if node.is_under_memory_pressure {
         let (used, limit) = (node.memory_bytes >> 20, node.memory_limit_bytes >> 20);

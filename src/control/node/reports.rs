@@ -3,17 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bristlecone_base::node_health::quorum::ReplicaState;
 use bristlecone_engine::metadata::placement::{Observed, ObservedNode, ObservedShard};
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_proto::node::{NodeStatus, StatusReply};
 use bristlecone_proto::raft::GroupStatus;
+use bristlecone_storage::planted;
 use futures::future::BoxFuture;
 
 use super::ClusterControl;
 use crate::cluster_status::silence;
 
 /// How long placement expects a silent member to return.
-const RETURN_GRACE: Duration = Duration::from_secs(30);
+pub const RETURN_GRACE: Duration = Duration::from_secs(30);
 
 /// The status of each member that responded.
 #[derive(Debug)]
@@ -22,7 +24,6 @@ pub struct Reports {
     nodes: BTreeMap<u64, StatusReply>,
     /// By group id and node id.
     groups: BTreeMap<(u64, u64), GroupStatus>,
-    expected: BTreeSet<u64>,
 }
 
 impl ClusterControl {
@@ -31,32 +32,39 @@ impl ClusterControl {
         Box::pin(async move {
             let (me, peers) = (self.info.node_id, self.router.peers());
             let mut members: Vec<u64> = self.router.meta().present_nodes().collect();
-            let expected = members.iter().copied().filter(|node| peers.heard_within(*node, RETURN_GRACE)).collect();
             members.retain(|node| *node == me || !peers.is_silent(*node));
-            Reports::new(self.statuses_of(members, time).await.by_node, expected)
+            Reports::new(self.statuses_of(members, time).await.by_node)
         })
     }
 }
 
 impl Reports {
-    /// Indexes the replies, which are by node id. `expected` holds the members that were heard from not long ago.
-    pub fn new(mut nodes: BTreeMap<u64, StatusReply>, expected: BTreeSet<u64>) -> Self {
+    /// Indexes the replies, which are by node id.
+    pub fn new(mut nodes: BTreeMap<u64, StatusReply>) -> Self {
         let mut groups = BTreeMap::new();
         for (node, reply) in &mut nodes {
             groups.extend(reply.groups.drain(..).map(|replica| ((replica.group_id, *node), replica)));
         }
-        Self { nodes, groups, expected }
+        Self { nodes, groups }
     }
 
     /// Returns the state that these reports show by themselves: nothing is stuck, and the members have just changed.
     pub fn observe(&self, view: &MetaView) -> Observed {
         // A node that is starting or repairing its store responds before it can take a replica.
         let can_receive = |node: &&NodeStatus| !node.stopping && self.groups.contains_key(&(META_GROUP, node.node_id));
-        let live: BTreeSet<u64> = self.statuses().filter(can_receive).map(|node| node.node_id).collect();
+        let hung = self.statuses().filter(|node| node.disk_hung_ms > 0 && !planted!(RespondingCountsAsLive));
+        let hung: BTreeMap<_, _> = hung.map(|node| (node.node_id, Duration::from_millis(node.disk_hung_ms))).collect();
+        let mut live: BTreeSet<u64> = self.statuses().filter(can_receive).map(|node| node.node_id).collect();
+        live.retain(|node| !hung.contains_key(node));
         let absent = view.present_nodes().filter(|node| !live.contains(node));
+        let mut silent: BTreeMap<_, _> = absent.map(|node| (node, silence(self.statuses(), node))).collect();
+        // After a restart of all nodes, a silence counts from that restart.
+        let expected = silent.iter().filter(|(node, time)| **time < RETURN_GRACE && !hung.contains_key(node));
+        let expected = expected.map(|(node, _)| *node).collect();
+        silent.extend(hung);
         let resources = |node: &NodeStatus| {
-            let NodeStatus { node_id, cores, disk_bytes, free_bytes, is_development, .. } = *node;
-            (node_id, ObservedNode { cores, disk_bytes, free_bytes, is_development })
+            let NodeStatus { node_id, cores, disk_bytes, free_bytes, working_bytes, is_development, .. } = *node;
+            (node_id, ObservedNode { cores, disk_bytes, free_bytes, working_bytes, is_development })
         };
         let shards = view.shards().filter_map(|shard| Some((shard.group_id, self.shard(shard.group_id)?)));
         let mut shards: BTreeMap<u64, ObservedShard> = shards.collect();
@@ -64,9 +72,9 @@ impl Reports {
             shard.unreachable.retain(|node| live.contains(node));
         }
         Observed {
-            silent: absent.map(|node| (node, silence(self.statuses(), node))).collect(),
+            silent,
             live,
-            expected: self.expected.clone(),
+            expected,
             full: self.statuses().filter(|node| !node.shedding.is_empty()).map(|node| node.node_id).collect(),
             nodes: self.statuses().map(resources).collect(),
             shards,
@@ -111,7 +119,13 @@ impl Reports {
         let status = reply.shards.iter().find(|status| status.group_id == group);
         let seen = reply.node.iter().flat_map(|node| &node.last_seen_ms);
         let unheard = seen.filter(|(_, ms)| Duration::from_millis(**ms) > RETURN_GRACE).map(|(peer, _)| peer);
+        let stalled = self.replicas(group).filter(|(node, own)| {
+            let status = self.nodes.get(node).and_then(|reply| reply.node.as_ref());
+            ReplicaState::of(led, *node, Some(own), status) == ReplicaState::Stalled
+        });
+        let stalled_for = |node| Duration::from_millis(led.stalled_ms.get(&node).copied().unwrap_or(0));
         Some(ObservedShard {
+            stalled: stalled.map(|(node, _)| (node, stalled_for(node))).collect(),
             leader: led.leader,
             voters: led.voters.iter().copied().collect(),
             generation: led.generation,
@@ -149,7 +163,7 @@ mod tests {
                 let groups = vec![GroupStatus { group_id: 2, leader, term, joint_configs, ..Default::default() }];
                 (node, StatusReply { groups, ..Default::default() })
             });
-            Reports::new(replies.collect(), BTreeSet::new()).shard(2).map(|shard| shard.leader)
+            Reports::new(replies.collect()).shard(2).map(|shard| shard.leader)
         };
         assert_eq!(leader(&[(1, 5, 0), (2, 4, 0), (0, 9, 0)]), Some(1));
         assert_eq!(leader(&[(1, 5, 0), (3, 6, 0)]), None, "node 2 follows a later leader");
@@ -165,7 +179,7 @@ mod tests {
                 let groups = vec![GroupStatus { group_id: 2, leader: 1, voters: vec![1, 2, 3], ..Default::default() }];
                 (node_id, StatusReply { node, groups, ..Default::default() })
             });
-            Reports::new(replies.collect(), BTreeSet::new()).shard(2).map(|shard| shard.cannot_split)
+            Reports::new(replies.collect()).shard(2).map(|shard| shard.cannot_split)
         };
         assert_eq!(cannot_split(&[3, 4]), Some(false));
         assert_eq!(cannot_split(&[2, 3]), Some(true));

@@ -214,8 +214,9 @@ impl Queues {
         }
     }
 
-    /// Sets the members that currently respond, and moves polls to their new brokers.
-    pub fn set_members(&self, mut members: Vec<u64>) {
+    /// Sets the members that currently respond and those that are `unfit` as brokers, and moves polls to their new
+    /// brokers.
+    pub fn set_members(&self, mut members: Vec<u64>, unfit: Vec<u64>) {
         if !members.contains(&self.inner.me) {
             members.push(self.inner.me);
         }
@@ -225,7 +226,7 @@ impl Queues {
             if planted!(BrokerKept) && known.live.len() > 1 {
                 return;
             }
-            known.live = members;
+            (known.live, known.unfit) = (members, unfit);
         }
         self.choose_brokers();
     }

@@ -37,7 +37,11 @@ const DEPARTURE_TIME: Duration = Duration::from_secs(3);
 pub(super) struct Members {
     /// The members that respond, in ascending order. Always includes this node.
     pub live: Vec<u64>,
-    /// The live members that have not withdrawn.
+    /// The live members that should broker no queue, because they are isolated or stalled.
+    pub unfit: Vec<u64>,
+    /// The live members that have not withdrawn for a stop.
+    staying: Vec<u64>,
+    /// Those of them that are fit, or all if none is.
     pub brokers: Vec<u64>,
     pub topology: Topology,
     /// The last time that a live member was seen in the withdrawn state, or `None` if that was not recent.
@@ -46,7 +50,8 @@ pub(super) struct Members {
 
 impl Members {
     pub fn alone(me: u64) -> Self {
-        Self { live: vec![me], brokers: vec![me], topology: Topology::default(), departure: None }
+        let (live, staying, brokers) = (vec![me], vec![me], vec![me]);
+        Self { live, unfit: Vec::new(), staying, brokers, topology: Topology::default(), departure: None }
     }
 }
 
@@ -122,8 +127,10 @@ impl Queues {
         };
         let changed = {
             let mut members = self.inner.members.write();
-            let brokers: Vec<u64> = members.live.iter().copied().filter(stays).collect();
-            members.departure = match brokers.len() < members.live.len() {
+            members.staying = members.live.iter().copied().filter(stays).collect();
+            let fit: Vec<u64> = members.staying.iter().copied().filter(|node| !members.unfit.contains(node)).collect();
+            let brokers = if fit.is_empty() { members.staying.clone() } else { fit };
+            members.departure = match members.staying.len() < members.live.len() {
                 true => Some(Instant::now()),
                 false => members.departure.filter(|seen| seen.elapsed() < DEPARTURE_TIME),
             };
@@ -150,7 +157,7 @@ impl Queues {
             return false;
         }
         let status = self.inner.shards.group(group_id).map(|group| group.status()).unwrap_or_default();
-        !has_quorum_among(&status, self.inner.me, &self.inner.members.read().brokers)
+        !has_quorum_among(&status, self.inner.me, &self.inner.members.read().staying)
     }
 
     /// Returns the deadline for a new poll, which is shortened once this node has withdrawn.

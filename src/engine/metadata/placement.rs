@@ -8,12 +8,13 @@
 //! stuck and the shard lacks a voter.
 //!
 //! Each round takes these steps in order, and a freeze leaves only the first and the replacement of leaders:
-//! 1. The moves that replace a leaving or lost voter, or reach the replication factor (`moves.rs`, `rebuild.rs`).
+//! 1. The moves that replace a leaving, lost or full voter, or reach the replication factor (`moves.rs`, `rebuild.rs`).
 //! 2. Splits (`sizing.rs`), which move no rows, and make the later moves smaller.
 //! 3. The moves that improve the spread over regions and zones (`spread.rs`), relieve a disk, or even out the slots.
 //! 4. The preferred leaders (`leaders.rs`).
 //!
-//! Applying the changes repeatedly converges, because steps 3 and 4 take only strict improvements.
+//! Applying the changes repeatedly converges, because steps 3 and 4 take only strict improvements. No move takes a disk
+//! to where its node stops work (`space.rs`).
 
 mod forecast;
 mod leaders;
@@ -22,6 +23,7 @@ mod moves;
 mod rebuild;
 mod settings;
 mod sizing;
+mod space;
 mod spread;
 #[cfg(test)]
 mod tests;
@@ -48,17 +50,18 @@ pub(super) use settings::configure;
 pub use settings::{REBUILD_AFTER_DEFAULT, REBUILD_AFTER_MIN, is_home, settings};
 pub(super) use sizing::record_size;
 pub use sizing::{BASE_IDLE_MAX, SHARD_BYTES_MAX};
+pub use space::{Proposal, check_space};
 pub(crate) use spread::Domains;
 pub use spread::first_replicas;
 
 /// The state that the nodes report.
 #[derive(Debug, Default, Clone)]
 pub struct Observed {
-    /// The members that respond.
+    /// The members that respond and can write to their disks.
     pub live: BTreeSet<u64>,
     /// The silent members that should be back soon. Such a member remains a preferred leader and the target of a move.
     pub expected: BTreeSet<u64>,
-    /// For how long each member that is not live has been silent.
+    /// For how long each member that is not live has been silent or hung.
     pub silent: BTreeMap<u64, Duration>,
     /// The members whose disk is nearly full.
     pub full: BTreeSet<u64>,
@@ -81,6 +84,8 @@ pub struct ObservedNode {
     pub disk_bytes: u64,
     /// The free space on its disk.
     pub free_bytes: u64,
+    /// The part of that space which it needs for its ballast, flushes and compactions.
+    pub working_bytes: u64,
     /// Whether it is a development server.
     pub is_development: bool,
 }
@@ -98,6 +103,8 @@ pub struct ObservedShard {
     pub holders: BTreeSet<u64>,
     /// The replicas that lost entries which they had acknowledged.
     pub suspended: BTreeSet<u64>,
+    /// For how long each replica that takes no entries has taken none.
+    pub stalled: BTreeMap<u64, Duration>,
     /// The live members that its leader cannot reach.
     pub unreachable: BTreeSet<u64>,
     /// Whether its move makes no progress.

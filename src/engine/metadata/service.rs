@@ -317,7 +317,8 @@ impl Meta {
     async fn await_propagation(&self, index: u64, deadline: Instant) {
         let wait = PROPAGATION_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
         let until = Instant::now() + wait;
-        let members: Vec<u64> = self.view().present_nodes().filter(|n| *n != self.me).collect();
+        let can_apply = |node: &u64| *node != self.me && !self.peers.is_disk_hung(*node);
+        let members: Vec<u64> = self.view().present_nodes().filter(can_apply).collect();
         let others = ask_members(members, |node| self.await_remote_index(node, index, until));
         let silent = futures::future::join(self.await_index(index, wait), others).await.1.silent;
         if !silent.is_empty() {

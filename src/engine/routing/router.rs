@@ -385,7 +385,10 @@ impl Router {
             None => {
                 let peers = &self.inner.peers;
                 // Avoid a node that is about to exit, because the call's outcome would be unknown.
-                let is_up = |node: &u64| peers.heard_lately(*node) && peers.stop_phase(*node) < StopPhase::Withdrawing;
+                let is_up = |node: &u64| {
+                    let stays = peers.stop_phase(*node) < StopPhase::Withdrawing;
+                    peers.heard_lately(*node) && stays && !peers.is_disk_hung(*node) && !peers.cannot_dial(*node)
+                };
                 let preferred = Some(shard.preferred_leader).filter(|node| *node != 0);
                 let other = || shard.replicas.iter().copied().find(is_up);
                 preferred.filter(is_up).or_else(other).or(preferred)

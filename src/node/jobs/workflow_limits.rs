@@ -3,7 +3,7 @@
 //! # Contract
 //! The metadata leader fences the shards, so that every later run knows of the limit. It then lists the open runs,
 //! sends each one `CountWorkflow`, and records that the limit is no longer counting. Every step is idempotent, so a new
-//! leader starts over. The limits take turns, one page each.
+//! leader starts over. The limits take turns, one page each, and several at a time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ use tokio::time::Instant;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_SIZE: u32 = 1_000;
 const CONCURRENT_CALLS: usize = 64;
+const CONCURRENT_LIMITS: usize = 32;
 
 /// The background job that counts the earlier runs of new workflow limits.
 #[derive(Debug)]
@@ -62,9 +63,13 @@ impl LeaderJob for WorkflowCounting {
         loop {
             let limits = counting(&self.view.borrow_and_update());
             let (mut known, mut has_more, mut outcome) = (std::mem::take(&mut self.unfinished), false, Ok(()));
-            for limit in limits {
+            let this = &*self;
+            let turns = stream::iter(limits).map(|limit| {
                 let mut progress = known.remove(&limit).unwrap_or_default();
-                match self.count_page(&limit, &mut progress).await {
+                async move { (this.count_page(&limit, &mut progress).await, limit, progress) }
+            });
+            for (counted, limit, progress) in turns.buffer_unordered(CONCURRENT_LIMITS).collect::<Vec<_>>().await {
+                match counted {
                     Ok(is_finished) => has_more |= !is_finished,
                     Err(rejection) => outcome = Err(format!("namespace {}: {}", limit.namespace, rejection.message)),
                 }

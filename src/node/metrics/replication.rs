@@ -39,6 +39,7 @@ impl ReplicationGauges {
         let reachable = alive(ctx, view);
         for member in view.present_members().filter(|member| member.node_id != ctx.me) {
             let labels = [("peer", member.node_id.to_string()), ("peer_name", member.name.clone())];
+            gauge!("peer_relayed", &labels).set(u8::from(ctx.peers.relay_to(member.node_id).is_some()));
             gauge!("peer_reachable", &labels).set(u8::from(reachable.contains(&member.node_id)));
         }
         if self.reachable.as_ref().is_some_and(|before| *before != reachable) {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_control::node::Reports;
+use bristlecone_control::node::{RETURN_GRACE, Reports};
 use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::metadata::placement::{self, Changes, Observed};
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
@@ -109,7 +109,8 @@ impl Planner {
         // The view must be older than the reports. Otherwise a completed move could look as if it had not begun.
         let view = ctx.meta.view();
         let alive = alive(ctx, &view);
-        let is_quiet = self.quiet_until.is_some_and(|until| Instant::now() < until) && self.alive == alive;
+        let has_hung = self.observed.live.iter().any(|node| ctx.peers.is_disk_hung(*node));
+        let is_quiet = self.quiet_until.is_some_and(|until| Instant::now() < until) && self.alive == alive && !has_hung;
         if is_quiet && self.is_at_rest(&view) && placement::changes(&view, &self.observed).is_empty() {
             return Ok(false);
         }
@@ -148,6 +149,7 @@ impl Planner {
         observed.stable_for = now - *self.stable_since.get_or_insert(now);
         let is_calm = placement::outage(view, &observed).is_none();
         self.silences.count(&mut observed.silent, is_calm, now);
+        observed.expected.retain(|node| observed.silent.get(node).is_none_or(|time| *time < RETURN_GRACE));
         let (mut splits, mut oversized) = (BTreeMap::new(), BTreeMap::new());
         for shard in view.shards() {
             let is_stuck = self.follow(view, shard, reports.of_settled_leader(shard.group_id));
@@ -237,8 +239,9 @@ async fn call(ctx: &ReconcilerContext, change: meta_call::Kind) -> Result<()> {
     outcome.map(drop)
 }
 
-/// The time that counts towards the rebuild of each silent member. It stands still during an outage: the last nodes to
-/// return from one get the whole delay, but short outages cannot postpone a rebuild for ever.
+/// The time that counts towards the rebuild of each member that is not live, even if it can still be heard. It stands
+/// still during an outage: the last nodes to return from one get the whole delay, but short outages cannot postpone a
+/// rebuild for ever.
 #[derive(Debug, Default)]
 struct Silences {
     counted: BTreeMap<u64, Duration>,
@@ -253,9 +256,9 @@ impl Silences {
         let elapsed = now - self.counted_at.unwrap_or(now);
         let added = if is_calm && self.was_calm { elapsed } else { Duration::ZERO };
         for (node, silence) in silent.iter_mut() {
-            // A member that was heard in between starts over.
-            let before = self.counted.get(node).copied().filter(|_| *silence >= elapsed).unwrap_or_default();
-            *silence = (*silence).min(before + added);
+            // A member starts over if it was heard while this node may not have been watching.
+            let before = self.counted.get(node).filter(|_| self.was_calm || *silence >= elapsed);
+            *silence = before.map_or(added.min(*silence), |before| *before + added);
         }
         *self = Self { counted: silent.clone(), counted_at: Some(now), was_calm: is_calm };
     }
@@ -345,7 +348,7 @@ mod tests {
                 let groups = vec![GroupStatus { group_id: META_GROUP, ..GroupStatus::default() }];
                 (node_id, StatusReply { node, groups, ..StatusReply::default() })
             };
-            planner.observe(&view, &Reports::new((1..=running).map(reply).collect(), BTreeSet::new()));
+            planner.observe(&view, &Reports::new((1..=running).map(reply).collect()));
             placement::lost(&view, &planner.observed).len()
         };
         assert_eq!((lost(3), lost(2)), (0, 0));

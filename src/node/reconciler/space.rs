@@ -27,14 +27,15 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
     let (mut peak_bytes, mut compact_at) = (None, None);
     loop {
         let (store, disk, was_shedding) =
-            (Arc::clone(&ctx.shard_context.store), Arc::clone(&ctx.disk), ctx.health.rejects_starts());
+            (Arc::clone(&ctx.shard_context.store), Arc::clone(&ctx.disk), ctx.health.is_disk_full());
         let shedding = tasks.blocking(move || disk.check(store.usage().unwrap_or_default(), was_shedding)).await;
         ctx.health.set_shedding(&shedding.unwrap_or_default());
 
         let (view, mine) = (ctx.meta.view(), ctx.disk.room());
-        let mut rooms = Vec::new();
+        let (mut rooms, mut most) = (Vec::new(), Room(0));
         for shard in view.shards() {
             let of_quorum = room_of_quorum(&ctx, shard);
+            most = most.max(of_quorum);
             if let Some(replica) = ctx.groups.group(shard.group_id) {
                 // The leader will go on writing. If it could not, this replica would be needed to commit deletions.
                 replica.refuse_entries(mine < Room::FOR_REPLICATION && of_quorum >= Room::FOR_RUNNING_WORK);
@@ -43,6 +44,7 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
             let room = if mine < Room::FOR_RUNNING_WORK { mine } else { of_quorum };
             rooms.extend((room < Room::AMPLE).then_some((slots::of_shard(shard), room)));
         }
+        ctx.health.set_has_room_elsewhere(most >= Room::FOR_RECOVERY);
         let is_any_short = !rooms.is_empty();
         quotas.set_rooms(
             rooms,
@@ -73,6 +75,7 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
 /// Returns the room that a quorum of a shard's voters has. If fewer are live, it is the least room among them.
 fn room_of_quorum(ctx: &ReconcilerContext, shard: &Shard) -> Room {
     let room = |node: u64| if node == ctx.me { Some(ctx.disk.room()) } else { ctx.clocks.room_of(node) };
+    let room = |node: u64| room(node).filter(|_| !ctx.peers.is_disk_hung(node));
     let voters = placement::planned_voters(shard);
     let mut rooms: Vec<Room> = voters.iter().copied().filter_map(room).collect();
     rooms.sort_unstable_by(|one, other| other.cmp(one));

@@ -225,7 +225,7 @@ impl Repairer<'_> {
             reading.set_stop_phase(StopPhase::Drained);
             for node in self.other_members() {
                 // The next reading makes up for a lost one.
-                drop(self.peers.notify(node, Notice { kind: Some(notice::Kind::Clock(reading)) }));
+                drop(self.peers.notify(node, Notice { kind: Some(notice::Kind::Clock(reading.clone())) }));
             }
             sleep(clocks::BROADCAST_INTERVAL).await;
         }

@@ -9,6 +9,7 @@ mod lifecycle;
 mod limits;
 mod malformed;
 mod model;
+mod relays;
 mod secured;
 
 use std::collections::BTreeSet;

@@ -147,7 +147,11 @@ impl Writer {
 
     /// Waits for the simulated duration of a sync, letting other tasks run.
     async fn simulate_sync_delay(&self) {
-        let delay = self.current.as_ref().map(|(_, file)| file.file.sync_delay()).unwrap_or_default();
+        let delay = || self.current.as_ref().map(|(_, file)| file.file.sync_delay()).unwrap_or_default();
+        while delay() == std::time::Duration::MAX {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+        let delay = delay();
         if delay.is_zero() {
             tokio::task::yield_now().await;
         } else {

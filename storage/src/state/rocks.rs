@@ -260,12 +260,9 @@ impl RocksStore {
     fn flush_now(&self) -> Result<()> {
         let began = Instant::now();
         self.drain()?;
+        // This also reports a failed compaction, unless RocksDB has recovered from it.
         self.db.flush().map_err(|error| self.write_failed(error))?;
         self.flush_latency.record(began.elapsed());
-        let failures = self.property(properties::BACKGROUND_ERRORS)?;
-        if failures > 0 {
-            return Err(self.poison(Error::Io(format!("{failures} failed flushes or compactions"))));
-        }
         if let Some(directory) = &self.directory {
             self.manifest_watermark.advance(directory);
         }

@@ -185,6 +185,7 @@ pub trait VfsFile: Debug + Send + Sync + 'static {
 
     /// Returns how long the next sync should take on a simulated disk. An async caller sleeps this long on tokio's
     /// clock before calling [`VfsFile::sync_data`]. Zero for a real disk, where the sync call itself blocks.
+    /// [`Duration::MAX`] means that the disk hangs until this returns another value.
     fn sync_delay(&self) -> Duration {
         Duration::ZERO
     }

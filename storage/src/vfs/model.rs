@@ -67,6 +67,8 @@ struct Faults {
     fail_reads: Vec<(PathBuf, Range<u64>)>,
     sync_delay: Duration,
     capacity: u64,
+    /// The space that other programs use.
+    foreign_bytes: u64,
     /// Number of further changes that succeed before the power fails.
     power: Option<u64>,
     /// The path fragment that triggers a power cut, and the number of changes that succeed after the trigger.
@@ -82,6 +84,7 @@ impl ModelVfs {
             fail_reads: Vec::new(),
             sync_delay: Duration::ZERO,
             capacity: CAPACITY,
+            foreign_bytes: 0,
             power: None,
             power_at: None,
         };
@@ -185,6 +188,13 @@ impl ModelVfs {
         self.disk.lock().faults.capacity = bytes;
     }
 
+    /// Lets other programs use all but `free` bytes of the disk, or none of it.
+    pub fn fill(&self, free: Option<u64>) {
+        let disk = &mut *self.disk.lock();
+        let unused = disk.faults.capacity.saturating_sub(disk.used());
+        disk.faults.foreign_bytes = free.map_or(0, |free| unused.saturating_sub(free));
+    }
+
     /// Flips one bit (0..8) in both the cached and the durable copy of a file. Returns whether the byte exists.
     pub fn flip(&self, path: &Path, offset: u64, bit: u8) -> bool {
         let disk = &mut *self.disk.lock();
@@ -258,7 +268,7 @@ impl Disk {
     /// Fails if the disk lacks the space to grow a file from `reserved` to `wanted` bytes.
     fn fits(&self, reserved: usize, wanted: usize) -> Result<()> {
         let more = wanted.saturating_sub(reserved) as u64;
-        if more > 0 && self.used() + more > self.faults.capacity {
+        if more > 0 && self.used() + self.faults.foreign_bytes + more > self.faults.capacity {
             return Err(Error::new(ErrorKind::StorageFull, "the disk is full"));
         }
         Ok(())
@@ -398,7 +408,10 @@ impl Vfs for ModelVfs {
         if !disk.has_dir(dir) {
             return Err(not_found(dir));
         }
-        Ok(Space { free: disk.faults.capacity.saturating_sub(disk.used()), total: disk.faults.capacity })
+        Ok(Space {
+            free: disk.faults.capacity.saturating_sub(disk.used() + disk.faults.foreign_bytes),
+            total: disk.faults.capacity,
+        })
     }
 
     fn lock(&self, dir: &Path) -> Result<Box<dyn DirLock>> {

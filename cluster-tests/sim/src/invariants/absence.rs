@@ -14,7 +14,7 @@ use bristlecone_base::node_health::free_min;
 use bristlecone_storage::vfs::{Space, Vfs};
 use tokio::time::{Instant, sleep};
 
-use crate::node::{CAPACITY, DATA, SimNode};
+use crate::node::{DATA, SimNode};
 use crate::rng::Rng;
 use crate::run::{is_formed, report_timeout, until};
 use crate::tenants::{self, Client, Tenant, call};
@@ -55,7 +55,7 @@ pub async fn run(world: &Arc<World>) -> Option<()> {
     }
     be_absent(&mut load, &absent, (free / 4 * 5, rng.millis(60_000..=90_000)), 1).await?;
     for node in world.nodes() {
-        node.disk.set_capacity(CAPACITY);
+        node.disk.set_capacity(node.capacity);
     }
     Some(())
 }

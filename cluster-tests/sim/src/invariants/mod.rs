@@ -15,6 +15,7 @@ pub(crate) mod exactly_once;
 pub(crate) mod feature_levels;
 pub(crate) mod histories;
 pub(crate) mod isolation;
+pub(crate) mod lasting;
 pub(crate) mod limits;
 pub mod linearizability;
 pub(crate) mod lists;

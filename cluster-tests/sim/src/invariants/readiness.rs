@@ -56,7 +56,7 @@ async fn idle_period(world: &World, rng: &mut Rng) -> Result<(), String> {
         sleep(rng.millis(0..=60_000)).await;
     }
     sleep(NOTICE_TIME).await;
-    if is_ready(node) {
+    if node.is_ready() {
         return Err(format!("node {} is still ready without a working link", node.number));
     }
     for node in &nodes {
@@ -79,16 +79,16 @@ async fn restart(world: &World, rng: &mut Rng, node: &Arc<SimNode>) -> Result<()
     world.start(node);
     let heals_at = Instant::now() + rng.millis(0..=10_000);
     while Instant::now() < heals_at {
-        if is_ready(node) {
+        if node.is_ready() {
             return Err(format!("node {number} is ready, although a link works in only one direction"));
         }
-        if !peers.iter().any(|peer| is_ready(peer)) {
+        if !peers.iter().any(|peer| peer.is_ready()) {
             return Err(format!("the restart of node {number} has left no node ready"));
         }
         sleep(Duration::from_millis(50)).await;
     }
     heal(world, node);
-    until(world, || is_ready(node)).await.then_some(()).ok_or(format!("node {number} did not become ready"))
+    until(world, || node.is_ready()).await.then_some(()).ok_or(format!("node {number} did not become ready"))
 }
 
 /// Stops either the node from connecting to the peers, or the peers from connecting to it.
@@ -110,8 +110,4 @@ fn heal(world: &World, node: &SimNode) {
 
 fn peers_of(world: &World, node: &SimNode) -> Vec<Arc<SimNode>> {
     world.nodes().into_iter().filter(|other| other.number != node.number).collect()
-}
-
-fn is_ready(node: &SimNode) -> bool {
-    node.up().is_some_and(|up| up.internals.health.is_ready())
 }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::WAIT_TIMEOUT;
 use crate::clock::SimClock;
 use crate::invariants::bootstrap::{Writes, unformed};
-use crate::node::{DATA, NodeEvent, SimNode, host};
+use crate::node::{CAPACITY, DATA, NodeEvent, SimNode, host};
 use crate::options::Options;
 use crate::rng::Rng;
 use crate::world::World;
@@ -257,5 +257,5 @@ impl Trial {
 }
 
 fn machine(world: &World, number: u64, seed: u64) -> Arc<SimNode> {
-    Arc::new(SimNode::new(number, seed, SimClock::new(world.started_at)))
+    Arc::new(SimNode::new(number, seed, CAPACITY, SimClock::new(world.started_at)))
 }

@@ -21,6 +21,7 @@ mod fifty_nodes;
 mod hand_over;
 mod hold;
 mod isolated_leader;
+mod lasting;
 mod lost_tail;
 mod metadata;
 mod migration;
@@ -44,6 +45,7 @@ mod standalone;
 mod stuck_runs;
 mod task_queues;
 mod time_skipping;
+mod uneven_copies;
 mod upgrade;
 mod versions;
 mod workflow_limits;
@@ -67,6 +69,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::NAMESPACE;
 use super::invariants::{exactly_once, lists};
+use super::lasting::LastingFault;
 use super::node::{NodeEvent, SimNode};
 use super::options::Options;
 use super::rng::Rng;
@@ -76,7 +79,8 @@ use super::tenants::{Client, Tenant, call, timed};
 use super::wire::Service;
 use super::world::World;
 
-/// Every scenario but `fifty-nodes`, which takes minutes, and the planted bug that it must detect.
+/// Every scenario and the planted bug that it must detect, except `fifty-nodes`, which takes minutes, and
+/// `lasting-fault`, which the seeds cover.
 pub const ALL: &[(&str, Option<Bug>)] = &[
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
@@ -157,6 +161,15 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("long-absences", Some(Bug::AbsentReplicaForgotten)),
     ("long-absences", Some(Bug::KeptLogIgnoresDisk)),
     ("long-absences", Some(Bug::LogPurgedDuringSnapshot)),
+    ("lasting-broken-link", Some(Bug::NothingRelayed)),
+    ("lasting-isolation", Some(Bug::UnfitBrokerKept)),
+    ("lasting-hung-disk", Some(Bug::RespondingCountsAsLive)),
+    ("lasting-full-disk", Some(Bug::SmallReplicasKept)),
+    ("full-disks-and-new-nodes", Some(Bug::ExportNeedsReserve)),
+    ("lost-shard-and-readiness", None),
+    ("many-new-workflow-limits", None),
+    ("move-across-power-failure", None),
+    ("copies-of-different-times", Some(Bug::ColdStartInNextTerm)),
     ("split-with-stale-map", Some(Bug::FanOutIncomplete)),
     ("split-with-stale-map", Some(Bug::ParentKeepsSlots)),
     ("splits-with-crashes", None),
@@ -311,6 +324,16 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "split-during-check" => splits::during_check(&TestCluster::new(seed, 1).await?).await,
             "splits-behind-snapshots" => splits::behind_snapshots(seed).await,
             "long-absences" => snapshots::after_long_absences(seed).await,
+            "lasting-broken-link" => lasting::one_fault(seed, 3, LastingFault::BrokenLink).await,
+            "lasting-isolation" => lasting::one_fault(seed, 3, LastingFault::NoInbound).await,
+            "lasting-hung-disk" => lasting::one_fault(seed, 4, LastingFault::HungDisk).await,
+            "lasting-full-disk" => lasting::full_disk(seed).await,
+            "lasting-fault" => lasting::any_fault(seed).await,
+            "full-disks-and-new-nodes" => lasting::full_disks_and_new_nodes(seed).await,
+            "lost-shard-and-readiness" => lasting::lost_shard(seed).await,
+            "many-new-workflow-limits" => workflow_limits::many_at_once(&TestCluster::new(seed, 1).await?).await,
+            "move-across-power-failure" => moves::across_power_failure(seed).await,
+            "copies-of-different-times" => uneven_copies::in_every_order(seed).await,
             "splits-during-rebuilds" => splits::during_rebuilds(seed).await,
             "tasks-across-splits" => hand_over::check(seed, hand_over::splits).await,
             "limit-across-splits" => concurrency::across_splits(&TestCluster::new(seed, 1).await?).await,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_control::cluster_status::{ClusterView, REMOVABLE_AFTER};
 use bristlecone_engine::metadata::META_GROUP;
-use bristlecone_proto::admin::{ClusterStatusRequest, DrainNodeRequest, RemoveNodeRequest};
+use bristlecone_proto::admin::{ClusterStatusRequest, DrainNodeRequest, MoveShardRequest, RemoveNodeRequest};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::metadata::register;
@@ -71,6 +71,25 @@ pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
     cluster.settle().await?;
     until("the abandoned replica to go", async || internals(&target).is_ok_and(|node| node.groups.list().len() == 1))
         .await
+}
+
+/// An operator's move continues after all nodes have lost power, although its target is the last to return.
+pub(super) async fn across_power_failure(seed: u64) -> anyhow::Result<()> {
+    let (cluster, _) = with_slow_snapshots(seed, 20).await?;
+    let (world, (group_id, [_, meta_leader, source])) = (&cluster.world, cluster.roles().await?);
+    let (old, target) = (world.nodes(), cluster.join().await?);
+    let ids = source.id().zip(target.id()).context("a node has no id")?;
+    admin(world, &meta_leader).move_shard(MoveShardRequest { group_id, source: ids.0, target: ids.1 }).await?;
+    sleep(Duration::from_secs(2)).await;
+    world.nodes().iter().for_each(|node| world.crash(node, true));
+    sleep(Duration::from_secs(9)).await;
+    for node in &old {
+        world.start(node);
+    }
+    sleep(Duration::from_secs(10)).await;
+    world.start(&target);
+    let has_moved = async || world.shards().iter().all(|shard| shard.replicas.contains(&ids.1));
+    until("the move", has_moved).await.context("violated: moves: the move was abandoned")
 }
 
 /// A leader whose metadata predates a move does not undo it.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_proto::EntityKind;
-use bristlecone_proto::admin::ReleaseWorkflowRequest;
+use bristlecone_proto::admin::{ReleaseWorkflowRequest, SetConcurrencyLimitRequest};
 use bristlecone_proto::entity::{EntityId, Quarantine, input};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -15,9 +15,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartWorkflowExecutionRequest,
 };
 use bristlecone_storage::state::keys::slot_of;
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::concurrency::{namespace_id, send_to_leader};
 use super::restore::{FAULTS, first_point};
@@ -96,6 +97,29 @@ async fn quarantine_and_release(cluster: &TestCluster, running: &Running) -> any
     until("another workflow", async || running.lock().len() > MAX).await.context("violated: workflow-limits")?;
     let release = ReleaseWorkflowRequest { namespace: NAMESPACE.into(), workflow_id };
     Ok(admin(&cluster.world, &node).release_workflow(release).await.map(drop)?)
+}
+
+/// New limits do not wait for each other's counts.
+pub(super) async fn many_at_once(cluster: &TestCluster) -> anyhow::Result<()> {
+    const LIMITS: u32 = 90;
+    const SYNC_DELAY: Duration = Duration::from_millis(200);
+    let (world, node) = (&cluster.world, cluster.other(&[])?);
+    world.nodes().iter().for_each(|node| node.disk.set_sync_delay(SYNC_DELAY));
+    let sets = (0..LIMITS).map(async |number| {
+        let (namespace, workflow_type) = (NAMESPACE.into(), Some(format!("type-{number}")));
+        let set = SetConcurrencyLimitRequest { namespace, workflow_type, queue_max: Some(1), ..Default::default() };
+        admin(world, &node).set_concurrency_limit(set).await
+    });
+    try_join_all(sets).await?;
+    let (began, meta) = (Instant::now(), internals(&node)?.meta);
+    let is_counted = async || {
+        meta.view().concurrency_limits().iter().all(|(_, _, it)| it.workflow_types.values().all(|it| !it.is_counting))
+    };
+    until("the counts", is_counted).await?;
+    let took = began.elapsed();
+    // Each count ends with a commit.
+    ensure!(took < SYNC_DELAY * LIMITS / 2, "violated: workflow-limits: counted one at a time, in {took:?}");
+    Ok(())
 }
 
 /// Works off a queue of parents that continue as new, under random faults and splits.

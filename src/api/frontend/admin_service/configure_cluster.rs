@@ -1,6 +1,6 @@
 //! `ConfigureCluster` changes the replication factor and the placement settings. An empty change only reads them.
 
-use bristlecone_engine::metadata::placement;
+use bristlecone_engine::metadata::placement::{self, Proposal};
 use bristlecone_proto::admin::{ConfigureClusterRequest, ConfigureClusterResponse};
 use bristlecone_proto::node::{ConfigurePlacement, meta_call};
 use bristlecone_proto::record::Cluster;
@@ -24,6 +24,12 @@ async fn apply(admin: &Admin, change: ConfigurePlacement, deadline: Instant) -> 
     let view = admin.meta.view();
     if change == ConfigurePlacement::default() {
         return Ok(view.cluster.clone());
+    }
+    // The metadata leader rejects a factor for which there are too few nodes, with a better message.
+    let is_raised =
+        |factor: &u32| (view.cluster.replication_factor + 1..=view.present_nodes().count() as u32).contains(factor);
+    if let Some(factor) = change.replication_factor.filter(is_raised) {
+        admin.check_space(Proposal::Factor(factor)).await?;
     }
     Ok(admin.meta.call(meta_call::Kind::ConfigurePlacement(change), deadline).await?.cluster.unwrap_or_default())
 }

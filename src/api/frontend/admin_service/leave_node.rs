@@ -1,5 +1,6 @@
 //! `LeaveNode` moves a live node's replicas to other nodes, then removes it from the cluster.
 
+use bristlecone_engine::metadata::placement::Proposal;
 use bristlecone_engine::metadata::{META_GROUP, placement};
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::admin::leave_node_request::Step;
@@ -29,11 +30,12 @@ pub(crate) async fn leave_node(
         if keeps_replication_factor {
             admin.meta.catch_up().await?;
             let replicas = ReplicaReports::collect(admin).await;
-            admin.meta.view().check_replication_without(node_id, |other| replicas.responds(other))?;
+            admin.meta.view().check_replication_without(node_id, |other| replicas.is_live(other))?;
             if !replicas.responds(node_id) {
                 check_silence(node_id, &replicas)?;
             }
         }
+        admin.check_space(Proposal::Without(node_id)).await?;
         // The metadata leader checks again, because several nodes may be asked to leave at once.
         let change = SetMemberState {
             node_id,

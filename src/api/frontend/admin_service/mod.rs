@@ -56,6 +56,7 @@ use bristlecone_backup::agent::BackupAgent;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_control::doctor::Diagnoser;
 use bristlecone_control::node::ClusterControl;
+use bristlecone_engine::metadata::placement::{self, Proposal};
 use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_engine::routing::{NamespaceData, Router, TaskDispatcher, VisibilityClient};
 use bristlecone_machine::reply;
@@ -287,6 +288,12 @@ impl Admin {
             State::Removed => Err(reply::failed_precondition(format!("node {node_id} was removed"))),
             state => Ok(state),
         }
+    }
+
+    /// Fails unless the disks can take the replicas that `proposal` would give them.
+    async fn check_space(&self, proposal: Proposal) -> Result<()> {
+        let view = self.meta.view();
+        placement::check_space(&view, &self.control.reports(STATUS_TIMEOUT * 2).await.observe(&view), proposal)
     }
 
     /// Fails unless the cluster has an active member other than `node_id`.

@@ -2,12 +2,12 @@
 //!
 //! # Contract
 //! A removed node never comes back, so a group that needs it for a quorum is lost even if all disks are intact. Only
-//! voters that respond count towards the quorum, because a voter that is down now may never come back either.
+//! voters that are replicating count towards the quorum, because a voter that is down now may never come back either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bristlecone_base::node_health::quorum::voter_sets;
+use bristlecone_base::node_health::quorum::{ReplicaState, voter_sets};
 use bristlecone_engine::metadata::{META_GROUP, placement};
 use bristlecone_proto::node::NodeStatus;
 use bristlecone_proto::raft::GroupStatus;
@@ -41,6 +41,15 @@ impl ReplicaReports {
 
     pub(super) fn responds(&self, node: u64) -> bool {
         self.reports.contains_key(&node)
+    }
+
+    /// Returns whether a node responds, and its disk does not hang.
+    pub(super) fn is_live(&self, node: u64) -> bool {
+        self.status(node).is_some_and(|status| status.disk_hung_ms == 0)
+    }
+
+    fn status(&self, node: u64) -> Option<&NodeStatus> {
+        self.nodes.iter().find(|status| status.node_id == node)
     }
 
     /// Returns for how long no responding node has heard from `node`.
@@ -88,8 +97,9 @@ impl ReplicaReports {
 
         let suspended: BTreeSet<u64> = replicas.values().flat_map(|status| &status.suspended).copied().collect();
         let counts = |voter: &&u64| {
-            let is_sound = replicas.get(*voter).is_some_and(|status| !status.is_suspended());
-            **voter != node && is_sound && !suspended.contains(*voter)
+            let own = replicas.get(*voter).copied();
+            let state = leader.or(own).map(|leader| ReplicaState::of(leader, **voter, own, self.status(**voter)));
+            **voter != node && state.is_some_and(ReplicaState::is_replicating) && !suspended.contains(*voter)
         };
         let loses_quorum = |voters: &[u64]| voters.iter().filter(counts).count() <= voters.len() / 2;
         voter_sets.into_iter().any(|voters| voters.contains(&node) && loses_quorum(voters))
@@ -172,6 +182,17 @@ mod tests {
             }
         });
         assert!(is_needed(&known_to_itself, 3));
+    }
+
+    #[test]
+    fn a_voter_that_takes_no_entries_does_not_count() {
+        let all_up = || reports_of(&[1, 2, 3], &[1, 2, 3], 1);
+        let hung = vec![NodeStatus { node_id: 2, disk_hung_ms: 9_000, ..NodeStatus::default() }];
+        assert!(is_needed(&ReplicaReports { nodes: hung, ..all_up() }, 3));
+        assert!(is_needed(&change(all_up(), |_, status| status.stalled_ms = [(2, 9_000)].into()), 3));
+        let needs_snapshot =
+            |node, status: &mut GroupStatus| (status.last_index, status.purged_index) = (node % 2 * 9, 5);
+        assert!(is_needed(&change(all_up(), needs_snapshot), 3));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `RemoveNode` removes a dead node from the cluster. Its id is never reused.
 
 use bristlecone_control::cluster_status::REMOVABLE_AFTER;
+use bristlecone_engine::metadata::placement::Proposal;
 use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{RemoveNodeRequest, RemoveNodeResponse};
@@ -61,7 +62,8 @@ async fn remove(
     }
     if grounds == Grounds::Lost {
         check_silence(node_id, &replicas)?;
-        admin.meta.view().check_replication_without(node_id, |other| replicas.responds(other))?;
+        admin.meta.view().check_replication_without(node_id, |other| replicas.is_live(other))?;
+        admin.check_space(Proposal::Without(node_id)).await?;
     }
     admin.remove(node_id, false, &replicas, deadline).await?;
     if !needing.is_empty() {

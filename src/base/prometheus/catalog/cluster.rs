@@ -84,6 +84,10 @@ pub(super) const METRICS: &[Metric] = &[
     counter("raft_snapshot_send_failures", "Attempts to send a snapshot that failed, or that found either node busy."),
     counter("raft_snapshot_sent_bytes", "Bytes of snapshots that this node sent."),
     counter("raft_snapshots_installed", "Snapshots that this node installed."),
+    gauge("peer_relayed", "1 if this node reaches the member only through another one.")
+        .by(&["peer", "peer_name"])
+        .transient(),
+    counter("peer_connections_relayed", "Connections between two other nodes that this node has relayed."),
     gauge("peer_reachable", "1 if this node has heard from the member in the last two seconds.")
         .by(&["peer", "peer_name"])
         .transient(),

@@ -16,7 +16,8 @@ pub(super) const METRICS: &[Metric] = &[
     counter("memory_budget_evictions", "Items that were dropped to make room.").by(ACCOUNT).on_first_use(),
     gauge("storage_disk_bytes", "Size of the state store's files. `wal_disk_bytes` has that of the log."),
     gauge("storage_free_bytes", "Free space on the data directory's disk."),
-    gauge("storage_capacity_bytes", "Size of that disk. 0 for an in-memory server."),
+    gauge("storage_hung_seconds", "For how long a write has been waiting for a hung disk. 0 if it does not hang."),
+    gauge("storage_capacity_bytes", "Size of the data directory's disk. 0 for an in-memory server."),
     gauge("storage_memtable_bytes", "Memory that holds rows which RocksDB has not flushed yet."),
     histogram("storage_flush_latency", Seconds, "Seconds per flush that the node requested, mostly to trim its log."),
     gauge("storage_scrub_progress", "Share of the store that the current scrub has verified. 1 between scrubs.")
@@ -52,7 +53,7 @@ pub(super) const METRICS: &[Metric] = &[
         .on_first_use(),
     counter("listener_goaways", "Connections whose client was asked to reconnect.")
         .by(&["reason"])
-        .zeroed(&[&["age", "idle", "shutdown"]]),
+        .zeroed(&[&["age", "idle", "shutdown", "unready"]]),
     counter("listener_accept_errors", "Failed accepts, mostly for lack of file descriptors.")
         .by(&["port"])
         .on_first_use(),

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use bristlecone_proto::Message;
 use bristlecone_proto::admin::rebalance_step::Kind;
 use bristlecone_proto::admin::{PlanRebalanceResponse, RebalanceStep};
-use bristlecone_proto::record::{Move, Shard, Split};
+use bristlecone_proto::record::member::State;
+use bristlecone_proto::record::{Member, Move, Shard, Split};
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 
 use super::moves::Plan;
 use super::settings::{is_frozen, rebuild_after};
+use super::space::{Proposal, URGENT};
 use super::{Observed, changes, outage, planned_voters, sizing};
 use crate::metadata::MetaView;
 use crate::metadata::splits::{child_of, cut_of};
@@ -22,33 +25,13 @@ const STEPS_MAX: usize = 4_000;
 /// Returns the steps that placement would take if it were not frozen and did not wait for the members to be stable,
 /// and what it waits for now.
 pub fn forecast(view: &MetaView, observed: &Observed) -> PlanRebalanceResponse {
-    let (mut copy, mut steps) = (Rehearsal { view: view.clone(), observed: observed.clone() }, Vec::new());
+    let mut copy = Rehearsal::new(view, observed);
     copy.view.cluster.placement.get_or_insert_default().is_frozen = false;
     copy.observed.stable_for = Duration::MAX;
     for actual in copy.observed.shards.values_mut() {
         actual.oversized_for = Duration::MAX;
     }
-    for shard in view.shards() {
-        let leader = observed.shards.get(&shard.group_id).map_or(shard.preferred_leader, |actual| actual.leader);
-        copy.carry_out(Shard::clone(shard), leader, true, &mut steps);
-    }
-    for _ in 0..ROUNDS_MAX {
-        let round = changes(&copy.view, &copy.observed);
-        if (round.shards.is_empty() && round.splits.is_empty()) || steps.len() >= STEPS_MAX {
-            break;
-        }
-        let begin = |((shard, _), child_group_id): ((Shard, _), u64)| {
-            let cut = cut_of(&copy.view, &shard).ok()?;
-            Some(Shard { current_split: Some(Split { child_group_id, cut }), ..shard })
-        };
-        let splits: Vec<Shard> =
-            round.splits.into_iter().zip(copy.view.cluster.next_group_id..).filter_map(begin).collect();
-        for shard in round.shards.into_iter().chain(splits) {
-            let preferred = copy.view.shard(shard.group_id).map_or(0, |known| known.preferred_leader);
-            let leader = copy.observed.shards.get(&shard.group_id).map_or(preferred, |actual| actual.leader);
-            copy.carry_out(shard, leader, false, &mut steps);
-        }
-    }
+    let steps = copy.run();
     PlanRebalanceResponse { obstacle: obstacle(view, observed, &copy, &steps).unwrap_or_default(), steps }
 }
 
@@ -73,6 +56,11 @@ fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[Reba
             let delay = in_largest_unit(rebuild_after(&view.cluster));
             format!("{label} is down, and its replicas are rebuilt once it has been silent for {delay}")
         });
+    }
+    let has_replicas = |node: &&u64| end.view.shards().any(|shard| shard.replicas.contains(node));
+    if let Some(node) = end.observed.full.iter().find(has_replicas) {
+        let label = view.node_label(*node);
+        return Some(format!("the disk of {label} is nearly full, and no other node has room for its replicas"));
     }
     if is_frozen(view) {
         return steps.iter().any(|step| !step.is_in_progress).then(|| "placement is frozen".to_string());
@@ -104,12 +92,61 @@ fn in_largest_unit(time: Duration) -> String {
 }
 
 /// A cluster in which every step succeeds at once.
-struct Rehearsal {
-    view: MetaView,
-    observed: Observed,
+pub(super) struct Rehearsal {
+    pub view: MetaView,
+    pub observed: Observed,
 }
 
 impl Rehearsal {
+    pub fn new(view: &MetaView, observed: &Observed) -> Self {
+        Self { view: view.clone(), observed: observed.clone() }
+    }
+
+    /// Changes the metadata as `proposal` would.
+    pub fn assume(&mut self, proposal: Proposal) {
+        match proposal {
+            Proposal::Factor(factor) => self.view.cluster.replication_factor = factor,
+            Proposal::Without(node) => {
+                let Some(member) = self.view.member(node).map(|member| Member::clone(member)) else { return };
+                self.store(&Key::Member { node }, &Member { state: State::Leaving.into(), ..member });
+            }
+        }
+    }
+
+    /// Takes only the steps that a freeze allows.
+    pub fn run_needed_moves(&mut self) {
+        self.view.cluster.placement.get_or_insert_default().is_frozen = true;
+        self.run();
+    }
+
+    /// Completes the steps in progress, plans until nothing is left to do, and returns all steps.
+    fn run(&mut self) -> Vec<RebalanceStep> {
+        let mut steps = Vec::new();
+        for shard in self.view.clone().shards() {
+            let leader =
+                self.observed.shards.get(&shard.group_id).map_or(shard.preferred_leader, |actual| actual.leader);
+            self.carry_out(Shard::clone(shard), leader, true, &mut steps);
+        }
+        for _ in 0..ROUNDS_MAX {
+            let round = changes(&self.view, &self.observed);
+            if (round.shards.is_empty() && round.splits.is_empty()) || steps.len() >= STEPS_MAX {
+                break;
+            }
+            let begin = |((shard, _), child_group_id): ((Shard, _), u64)| {
+                let cut = cut_of(&self.view, &shard).ok()?;
+                Some(Shard { current_split: Some(Split { child_group_id, cut }), ..shard })
+            };
+            let splits: Vec<Shard> =
+                round.splits.into_iter().zip(self.view.cluster.next_group_id..).filter_map(begin).collect();
+            for shard in round.shards.into_iter().chain(splits) {
+                let preferred = self.view.shard(shard.group_id).map_or(0, |known| known.preferred_leader);
+                let leader = self.observed.shards.get(&shard.group_id).map_or(preferred, |actual| actual.leader);
+                self.carry_out(shard, leader, false, &mut steps);
+            }
+        }
+        steps
+    }
+
     /// Completes what a shard's record asks for, and appends the steps. `leader` is the node that leads it so far.
     fn carry_out(&mut self, mut shard: Shard, leader: u64, is_in_progress: bool, steps: &mut Vec<RebalanceStep>) {
         let group_id = shard.group_id;
@@ -138,6 +175,10 @@ impl Rehearsal {
                 .and_modify(|node| node.free_bytes = node.free_bytes.saturating_sub(bytes));
             actual.voters = shard.replicas.iter().copied().collect();
             actual.holders.clear();
+            actual.stalled.remove(&source);
+            if self.observed.nodes.get(&source).is_some_and(|node| node.missing_bytes(0, 0, URGENT) == 0) {
+                self.observed.full.remove(&source);
+            }
             if can_lead || !actual.voters.contains(&actual.leader) {
                 actual.leader = shard.preferred_leader;
             }
@@ -148,17 +189,17 @@ impl Rehearsal {
             }
         }
         if let Some(Split { child_group_id, cut }) = split {
-            self.store(&child_of(&shard, Split { child_group_id, cut }));
+            self.store(&Key::Shard { group: child_group_id }, &child_of(&shard, Split { child_group_id, cut }));
             self.view.cluster.next_group_id = self.view.cluster.next_group_id.max(child_group_id + 1);
             shard.end_slot = cut;
         }
-        self.store(&shard);
+        self.store(&Key::Shard { group: group_id }, &shard);
     }
 
-    fn store(&mut self, shard: &Shard) {
+    fn store(&mut self, key: &Key<'_>, row: &impl Message) {
         let mut rows = BatchBuilder::new();
-        rows.put_row(META_SLOT, &Key::Shard { group: shard.group_id }, shard);
-        // A shard's record is always a valid row.
+        rows.put_row(META_SLOT, key, row);
+        // These records are always valid rows.
         if let Some(view) = rows.finish().ok().and_then(|batch| self.view.after(self.view.index, &batch).ok()) {
             self.view = view;
         }

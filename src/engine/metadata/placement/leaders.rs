@@ -83,8 +83,8 @@ fn relieve(
 
 fn weights(plan: &Plan<'_>, shards: &[Shard]) -> Weights {
     let nodes = plan.observed.live.union(&plan.observed.expected).copied();
-    let mut weights: Weights =
-        nodes.filter(|node| plan.is_active(*node) && !plan.lost.contains(node)).map(|node| (node, 0)).collect();
+    let can_lead = |node: &u64| plan.is_active(*node) && !plan.lost.contains(node) && !plan.is_full(*node);
+    let mut weights: Weights = nodes.filter(can_lead).map(|node| (node, 0)).collect();
     for shard in shards {
         weights.entry(shard.preferred_leader).and_modify(|led| *led += plan.weight(shard));
     }

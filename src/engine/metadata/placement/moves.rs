@@ -8,11 +8,14 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
+use bristlecone_base::node_health::Room;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Move, Shard};
+use bristlecone_storage::planted;
 
+use super::space::{PLANNED, URGENT};
 use super::spread::{Crowding, Domains};
 use super::{Observed, ObservedShard, new_move, planned_voters, rebuild, remaining_move, settings};
 use crate::metadata::MetaView;
@@ -24,8 +27,6 @@ pub(super) const MOVES_PER_NODE_MAX: usize = 2;
 const DISK_SHORT_PERCENT: u64 = 15;
 /// A node has room if this percentage stays free. It is preferred to one that has not.
 const DISK_ROOMY_PERCENT: u64 = 25;
-/// A replica fits on a disk that has twice its size free, plus a tenth of the disk or this much, whichever is less.
-const DISK_RESERVE_BYTES: u64 = 2 << 30;
 /// The weight of the shards with the most slots.
 pub(super) const WEIGHT_MAX: usize = 1_024;
 
@@ -93,6 +94,8 @@ pub(super) struct Plan<'a> {
 struct Load {
     /// The weight of the node's replicas once all moves have ended.
     weight: usize,
+    /// The size of its replicas.
+    bytes: u64,
     /// The load of the shards that it leads, in tenths of a core.
     busy: u32,
     sending: usize,
@@ -124,6 +127,9 @@ impl<'a> Plan<'a> {
         }
         for actual in observed.shards.values() {
             plan.loads.entry(actual.leader).or_default().busy += (actual.load * 10.0) as u32;
+            for node in &actual.voters {
+                plan.loads.entry(*node).or_default().bytes += actual.data_bytes;
+            }
             for node in actual.holders.difference(&actual.voters) {
                 plan.loads.entry(*node).or_default().is_releasing = true;
             }
@@ -176,7 +182,7 @@ impl<'a> Plan<'a> {
 
     /// Returns the form in which a move continues, or the reason to abandon it.
     fn continued(&self, shard: &Shard, actual: &ObservedShard, current: Move) -> Result<Move, &'static str> {
-        let (Move { source, target }, Observed { live, expected, full, .. }) = (current, self.observed);
+        let (Move { source, target }, Observed { live, expected, .. }) = (current, self.observed);
         if target == 0 {
             let is_wrong_voter = shard.replicas.len() > self.factor() && !self.can_spare(shard, actual, source);
             return if self.is_surplus(shard, source) && !is_wrong_voter { Ok(current) } else { Err("obsolete") };
@@ -187,13 +193,13 @@ impl<'a> Plan<'a> {
         if !(live.contains(&target) || expected.contains(&target)) || actual.suspended.contains(&target) {
             return Err("target_down");
         }
-        if actual.is_stuck && full.contains(&target) {
+        if actual.is_stuck && self.is_full(target) {
             return Err("target_full");
         }
         // Without another target the move remains, and is reported as stuck.
         let is_alternative = |node: &u64| {
             let is_free = !actual.voters.contains(node) && !actual.unreachable.contains(node);
-            is_free && self.view.keeps_replicas(*node) && self.fits(*node, actual)
+            is_free && self.view.keeps_replicas(*node) && self.fits(*node, actual, URGENT)
         };
         if actual.is_stuck && actual.unreachable.contains(&target) && live.iter().any(is_alternative) {
             return Err("target_unreachable");
@@ -207,7 +213,8 @@ impl<'a> Plan<'a> {
             return Ok(urgent);
         }
         // The replication factor was lowered, or a source for which a worse spread was accepted stays after all.
-        let is_obsolete = source == 0 || (self.may_lead(source) && self.worsens_spread(shard, current));
+        let stays = self.may_lead(source) && !self.is_full(source) && self.works(source, actual);
+        let is_obsolete = source == 0 || (stays && self.worsens_spread(shard, current));
         if is_obsolete { Err("obsolete") } else { Ok(current) }
     }
 
@@ -229,30 +236,47 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Returns the move that brings a shard closer to having enough voters that stay, one of which may lead.
+    /// Returns the move that brings a shard closer to having enough voters that stay and have room, one of which may
+    /// lead.
     pub fn needed_move(&self, shard: &Shard, actual: &ObservedShard) -> Choice {
         let departing = self.departing(shard, actual);
         // An addition or a swap should suit the voters that stay.
-        let best_target = |is_eligible: &dyn Fn(u64) -> bool| self.best_target(shard, actual, departing, is_eligible);
+        let best_target = |source, room| self.best_target(shard, actual, source, &|node| self.fits(node, actual, room));
         let choice = |source, target, reason| new_move(source, target).map(|chosen| (chosen, reason));
+        let swap = |source, room, reason| choice(Some(source), Some(best_target(Some(source), room)?), reason);
         match (shard.replicas.len().cmp(&self.factor()), departing) {
             (Ordering::Greater, _) => {
                 let spare = departing.filter(|node| self.can_spare(shard, actual, *node));
                 choice(spare.or_else(|| self.least_useful(shard, actual, 0)), None, "factor")
             }
-            (Ordering::Less, _) => choice(None, best_target(&|_| true), "factor")
+            (Ordering::Less, _) => choice(None, best_target(departing, URGENT), "factor")
                 .or_else(|| choice(departing.filter(|node| self.is_surplus(shard, *node)), None, "leave")),
             (Ordering::Equal, Some(source)) if self.is_surplus(shard, source) => choice(departing, None, "leave"),
-            (Ordering::Equal, Some(source)) if self.view.keeps_replicas(source) => {
-                choice(departing, Some(best_target(&|node| self.fits(node, actual))?), "rebuild")
+            (Ordering::Equal, Some(source)) if self.view.keeps_replicas(source) => swap(source, URGENT, "rebuild"),
+            (Ordering::Equal, Some(source)) => swap(source, PLANNED, "leave"),
+            (Ordering::Equal, None) if shard.replicas.iter().any(|node| self.is_active(*node)) => {
+                let full = shard.replicas.iter().copied().filter(|node| self.needs_rescue(*node, actual));
+                let rank = |(change, _): &(Move, _)| {
+                    (
+                        self.works(change.source, actual),
+                        self.crowding_after(shard, *change),
+                        change.source == actual.leader,
+                    )
+                };
+                full.filter_map(|source| swap(source, URGENT, "disk")).min_by_key(rank)
             }
-            (Ordering::Equal, Some(_)) => choice(departing, Some(best_target(&|_| true)?), "leave"),
-            (Ordering::Equal, None) if shard.replicas.iter().any(|node| self.is_active(*node)) => None,
             (Ordering::Equal, None) => {
-                let target = best_target(&|node| self.is_active(node) && self.fits(node, actual))?;
+                let is_eligible = |node| self.is_active(node) && self.fits(node, actual, PLANNED);
+                let target = self.best_target(shard, actual, None, &is_eligible)?;
                 choice(self.least_useful(shard, actual, target), Some(target), "drain")
             }
         }
+    }
+
+    /// Returns whether a replica must leave a node for lack of space. Its size does not matter, because it cannot grow.
+    fn needs_rescue(&self, node: u64, actual: &ObservedShard) -> bool {
+        let is_small = self.disk(node).is_some_and(|(_, size)| actual.data_bytes < size / 100);
+        self.is_full(node) && !(is_small && planted!(SmallReplicasKept))
     }
 
     /// Returns the move that improves a sound shard's spread the most, or else keeps it and has another benefit.
@@ -263,7 +287,7 @@ impl<'a> Plan<'a> {
         // A node with a dropped replica may be deleting it right now.
         let is_free = |node: &u64| !actual.voters.contains(node) && !actual.holders.contains(node);
         let mut targets: Vec<u64> = self.observed.live.iter().copied().filter(is_free).collect();
-        targets.retain(|node| self.is_active(*node) && self.fits(*node, actual) && !self.load(*node).is_stuck);
+        targets.retain(|node| self.is_active(*node) && self.fits(*node, actual, PLANNED) && !self.load(*node).is_stuck);
         targets.retain(|node| !actual.unreachable.contains(node));
         targets.sort_by_cached_key(|node| self.burden(*node, actual));
         let mut places = BTreeSet::new();
@@ -294,13 +318,16 @@ impl<'a> Plan<'a> {
     /// Returns why a move that keeps the spread is worth making, if it is.
     fn benefit(&self, shard: &Shard, actual: &ObservedShard, Move { source, target }: Move) -> Option<&'static str> {
         let (from, to) = (self.free_percent(source, 0), self.free_percent(target, actual.data_bytes));
-        let makes_a_difference = self.disk(source).is_some_and(|(_, size)| actual.data_bytes >= size / 100);
+        // If other files have filled the disk, emptying the node would gain nothing.
+        let makes_a_difference = self.disk(source).is_some_and(|(_, size)| self.load(source).bytes >= size / 100);
         let needs_relief = from < DISK_SHORT_PERCENT && !self.load(source).is_releasing;
         if needs_relief && makes_a_difference && to >= DISK_ROOMY_PERCENT {
             return Some("disk");
         }
         // Slots never flow from a roomy disk to one that is not, or this would undo the relief of a disk.
-        let suits_disks = to >= DISK_ROOMY_PERCENT || (from < DISK_ROOMY_PERCENT && to + 1 >= from);
+        let has_roomy = || self.observed.live.iter().any(|node| self.free_percent(*node, 0) >= DISK_ROOMY_PERCENT);
+        let is_relieved = to < DISK_SHORT_PERCENT && has_roomy();
+        let suits_disks = to >= DISK_ROOMY_PERCENT || (from < DISK_ROOMY_PERCENT && to + 1 >= from && !is_relieved);
         let is_pinned = pins(self.view, shard).iter().any(|pin| pin.target == source || pin.source == target);
         let is_more_even = self.load(source).weight > self.load(target).weight + self.weight(shard);
         (suits_disks && !is_pinned && is_more_even).then_some("balance")
@@ -311,7 +338,7 @@ impl<'a> Plan<'a> {
         let Move { source, target } = wanted;
         let (from, to) = (self.view.node_label(source), self.view.node_label(target));
         let remaining = || shard.replicas.iter().copied().filter(|node| *node != source);
-        let able = remaining().filter(|node| self.is_live(*node) && !actual.suspended.contains(node)).count() + 1;
+        let able = remaining().filter(|node| self.works(*node, actual)).count() + 1;
         let (before, after) =
             (self.domains.crowding(shard.replicas.iter().copied()), self.crowding_after(shard, wanted));
         let reason = if shard.current_split.is_some() {
@@ -326,7 +353,7 @@ impl<'a> Plan<'a> {
             format!("{to} is not an active member")
         } else if !self.is_live(target) {
             format!("{to} is down")
-        } else if !self.fits(target, actual) {
+        } else if !self.fits(target, actual, URGENT) {
             format!("{to} has too little free disk space")
         } else if able <= shard.replicas.len() / 2 {
             "too few of its new voters are running to form a quorum".to_string()
@@ -362,8 +389,7 @@ impl<'a> Plan<'a> {
         let is_deleting = |node: u64| actual.holders.contains(&node) && shard.current_split.is_none();
         let must_wait = |node: u64| !self.is_live(node) || is_deleting(node);
         let rank = |&target: &u64| {
-            let is_last_resort =
-                (actual.unreachable.contains(&target), !self.fits(target, actual) || self.load(target).is_stuck);
+            let is_last_resort = (actual.unreachable.contains(&target), self.load(target).is_stuck);
             let crowding = self.crowding_after(shard, Move { source: source.unwrap_or(0), target });
             (is_last_resort, crowding, !self.is_active(target), must_wait(target), self.burden(target, actual))
         };
@@ -376,18 +402,28 @@ impl<'a> Plan<'a> {
         (self.free_percent(node, actual.data_bytes) < DISK_ROOMY_PERCENT, load.weight, load.busy)
     }
 
-    /// Returns the voter that is next to go because its node is leaving or lost. The leader goes last.
+    /// Returns the voter that is next to go because it is leaving or lost. The leader goes last.
     fn departing(&self, shard: &Shard, actual: &ObservedShard) -> Option<u64> {
-        let departs = |node: &u64| !self.view.keeps_replicas(*node) || self.lost.contains(node);
-        shard.replicas.iter().copied().filter(departs).min_by_key(|node| (self.is_live(*node), *node == actual.leader))
+        let delay = settings::rebuild_after(&self.view.cluster);
+        // The delay for a node that is not live follows other rules.
+        let is_stalled =
+            |node: &u64| self.is_live(*node) && actual.stalled.get(node).is_some_and(|time| *time >= delay);
+        let departs = |node: &u64| !self.view.keeps_replicas(*node) || self.lost.contains(node) || is_stalled(node);
+        let rank = |node: &u64| (self.works(*node, actual), *node == actual.leader);
+        shard.replicas.iter().copied().filter(departs).min_by_key(rank)
     }
 
     /// Returns the best voter to remove from a shard once it has gained `target`, which may be 0.
     fn least_useful(&self, shard: &Shard, actual: &ObservedShard, target: u64) -> Option<u64> {
         shard.replicas.iter().copied().max_by_key(|&source| {
-            let is_broken = !self.is_live(source) || actual.suspended.contains(&source);
             let crowding = self.crowding_after(shard, Move { source, target });
-            (is_broken, Reverse(crowding), source != actual.leader, self.load(source).weight)
+            (
+                !self.works(source, actual),
+                self.is_full(source),
+                Reverse(crowding),
+                source != actual.leader,
+                self.load(source).weight,
+            )
         })
     }
 
@@ -403,13 +439,17 @@ impl<'a> Plan<'a> {
     /// Returns whether a majority of a shard's other voters works. If not, its leader refuses to drop `voter`.
     fn can_spare(&self, shard: &Shard, actual: &ObservedShard, voter: u64) -> bool {
         let others = || shard.replicas.iter().copied().filter(|node| *node != voter);
-        others().filter(|node| self.is_live(*node) && !actual.suspended.contains(node)).count() > others().count() / 2
+        others().filter(|node| self.works(*node, actual)).count() > others().count() / 2
     }
 
     /// Returns whether all of a shard's voters work and stay.
     pub fn is_sound(&self, shard: &Shard, actual: &ObservedShard) -> bool {
-        let works = |node: &u64| self.is_live(*node) && !actual.suspended.contains(node);
-        shard.replicas.iter().all(|node| works(node) && self.view.keeps_replicas(*node))
+        shard.replicas.iter().all(|node| self.works(*node, actual) && self.view.keeps_replicas(*node))
+    }
+
+    /// Returns whether a shard's replica on `node` is live.
+    fn works(&self, node: u64, actual: &ObservedShard) -> bool {
+        self.is_live(node) && !actual.suspended.contains(&node) && !actual.stalled.contains_key(&node)
     }
 
     fn worsens_spread(&self, shard: &Shard, change: Move) -> bool {
@@ -420,12 +460,11 @@ impl<'a> Plan<'a> {
         self.domains.crowding(shard.replicas.iter().copied().chain([target]).filter(|node| ![0, source].contains(node)))
     }
 
-    /// Returns whether a node's disk can take a replica of a shard.
-    fn fits(&self, node: u64, actual: &ObservedShard) -> bool {
-        let has_space = self.disk(node).is_none_or(|(free, size)| {
-            free >= actual.data_bytes.saturating_mul(2).saturating_add((size / 10).min(DISK_RESERVE_BYTES))
-        });
-        has_space && !self.observed.full.contains(&node)
+    /// Returns whether a node's disk can take a replica of a shard, and keep `room`.
+    fn fits(&self, node: u64, actual: &ObservedShard, room: Room) -> bool {
+        let incoming = self.load(node).receiving_bytes;
+        let missing = self.observed.nodes.get(&node).map(|disk| disk.missing_bytes(incoming, actual.data_bytes, room));
+        missing.unwrap_or(0) == 0 && !self.is_full(node)
     }
 
     /// Returns the percentage of a node's disk that is free once it has also stored `bytes`.
@@ -473,7 +512,11 @@ impl<'a> Plan<'a> {
         self.observed.live.contains(&node)
     }
 
-    fn factor(&self) -> usize {
+    pub fn is_full(&self, node: u64) -> bool {
+        self.observed.full.contains(&node)
+    }
+
+    pub fn factor(&self) -> usize {
         usize::try_from(self.view.cluster.replication_factor.max(1)).unwrap_or(1)
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of placement, on a model in which each move ends when the test says so.
 
+mod disks;
 mod policy;
 
 use State::{Active, Draining, Leaving, Removed};
@@ -248,7 +249,7 @@ fn a_leaving_voter_waits_for_a_member_that_is_down_or_is_deleting_its_replica() 
 }
 
 #[test]
-fn full_and_drained_nodes_get_only_the_replicas_that_must_move() {
+fn a_drained_node_gets_only_the_replicas_that_must_move_and_a_full_one_gets_none() {
     let mut model = Model::new(3, 6, 3);
     model.set([4], Draining);
     model.set([5], Active);
@@ -256,7 +257,7 @@ fn full_and_drained_nodes_get_only_the_replicas_that_must_move() {
     assert!(!model.plan());
     model.set([3], Leaving);
     model.settle();
-    assert_eq!(model.share(3), (0, 0));
+    assert_eq!((model.share(3), model.share(5)), ((0, 0), (0, 0)));
 }
 
 #[test]

@@ -15,6 +15,7 @@ const ROLES = new Map([
   ['learner', { name: 'Learner', symbol: '+', tone: 'info' }],
   ['behind', { name: 'Far behind', symbol: '!', tone: 'warning' }],
   ['suspended', { name: 'Suspended', symbol: 'S', tone: 'danger' }],
+  ['stalled', { name: 'Takes no entries', symbol: '‖', tone: 'danger' }],
   ['down', { name: 'Down', symbol: '×', tone: 'danger' }],
 ]);
 const LAYOUTS = [{ id: 'table', label: 'Table' }, { id: 'grid', label: 'Grid' }];

@@ -1,0 +1,75 @@
+//! A cluster is started from copies of its disks, of which one is newer than the others.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::Context;
+use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
+use tokio::time::sleep;
+
+use super::{TestCluster, until};
+use crate::clients::NAMESPACE;
+use crate::copies::COPY_OFFSET;
+use crate::node::SimNode;
+use crate::run::{is_formed, retry_until_ok};
+use crate::tenants::{Tenant, execution, timed};
+use crate::{backups, invariants};
+
+/// Whichever copy starts last, and however far the newest is ahead, the first two lose nothing that they acknowledge.
+pub(super) async fn in_every_order(seed: u64) -> anyhow::Result<()> {
+    for (last, elections) in [(2, 0), (2, 1), (2, 4), (1, 4), (0, 1)] {
+        let outcome = restore(TestCluster::new(seed, 1).await?, last, elections).await;
+        outcome.with_context(|| format!("violated: copies: copy {last} last, after {elections} elections"))?;
+    }
+    Ok(())
+}
+
+async fn restore(mut cluster: TestCluster, last: usize, elections: usize) -> anyhow::Result<()> {
+    let (world, (shard, _)) = (&Arc::clone(&cluster.world), cluster.roles().await?);
+    let (originals, copy) = (world.nodes(), |node: &SimNode| node.copy(node.number + COPY_OFFSET, world.started_at));
+    write(&cluster, &originals[0], "before", 3).await?;
+    let mut copies = vec![Arc::new(copy(&originals[0])), Arc::new(copy(&originals[1]))];
+    for _ in 0..elections {
+        cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await?;
+    }
+    write(&cluster, &originals[2], "only-in-the-newest", 30).await?;
+    sleep(Duration::from_millis(200)).await;
+    copies.push(Arc::new(copy(&originals[2])));
+    backups::destroy_cluster(world).await;
+
+    cluster.supervise();
+    for copy in &copies {
+        world.adopt(copy);
+    }
+    let late = copies.remove(last);
+    // It may restart to repair its store.
+    late.corrupted.store(true, Ordering::Relaxed);
+    for copy in &copies {
+        world.start(copy);
+    }
+    write(&cluster, &copies[0], "after", 10).await?;
+    world.start(&late);
+    for round in 0..10 {
+        write(&cluster, &copies[1], &format!("meanwhile-{round}"), 1).await?;
+        sleep(Duration::from_secs(1)).await;
+    }
+    until("a healthy cluster", async || is_formed(world)).await?;
+    cluster.recovered().await?;
+    invariants::replicas::rows(world);
+    cluster.transfer(shard, &late).await?;
+    for id in (0..10).map(|number| format!("after-{number}")) {
+        let describe = DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution(&id, "") };
+        retry_until_ok(async || cluster.api(&late).describe_workflow_execution(timed(describe.clone())).await).await?;
+    }
+    backups::destroy_cluster(world).await;
+    cluster.check()
+}
+
+async fn write(cluster: &TestCluster, node: &Arc<SimNode>, prefix: &str, count: usize) -> anyhow::Result<()> {
+    let tenant = Tenant { name: NAMESPACE.into(), id: String::new() };
+    for start in (0..count).map(|number| tenant.start(&format!("{prefix}-{number}"))) {
+        retry_until_ok(async || cluster.api(node).start_workflow_execution(timed(start.clone())).await).await?;
+    }
+    Ok(())
+}

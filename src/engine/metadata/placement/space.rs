@@ -1,0 +1,91 @@
+//! Decides whether replicas fit on disks, by the same levels at which a node stops work.
+//!
+//! # Contract
+//! A replica needs twice its size, because its files are compacted once more after they have arrived. Beyond that, a
+//! move that restores redundancy or relieves a full disk must leave room for new work. Any other move must leave so
+//! much that no namespace is restricted.
+
+use std::collections::BTreeMap;
+
+use bristlecone_base::node_health::Room;
+use bristlecone_machine::reply;
+use bristlecone_proto::entity::Rejection;
+
+use super::forecast::Rehearsal;
+use super::moves::Plan;
+use super::{Observed, ObservedNode};
+use crate::metadata::MetaView;
+
+/// The room that an urgent move leaves on its target, and that any other move does.
+pub(super) const URGENT: Room = Room::FOR_RECOVERY;
+pub(super) const PLANNED: Room = Room::FOR_NEW_WORK_ABOVE_SHARE;
+
+/// A change that gives nodes more replicas.
+#[derive(Debug, Clone, Copy)]
+pub enum Proposal {
+    /// This node leaves, or is removed.
+    Without(u64),
+    /// The replication factor is raised to this.
+    Factor(u32),
+}
+
+/// Checks that the disks can take the replicas which `proposal` would give them.
+///
+/// # Errors
+/// `FAILED_PRECONDITION`, with the bytes that are missing on each node.
+pub fn check_space(view: &MetaView, observed: &Observed, proposal: Proposal) -> Result<(), Rejection> {
+    let (unchanged, mut changed) = (Rehearsal::new(view, observed), Rehearsal::new(view, observed));
+    changed.assume(proposal);
+    let (before, after) = (missing_bytes(unchanged), missing_bytes(changed));
+    let total: u64 = after.values().sum();
+    if total <= before.values().sum() {
+        return Ok(());
+    }
+    let mib = |bytes: u64| bytes.div_ceil(1 << 20);
+    let nodes = after.iter().map(|(node, bytes)| format!("{} MiB on {}", mib(*bytes), view.node_label(*node)));
+    let replicas = match proposal {
+        Proposal::Without(node) => format!("the replicas of {} do not fit on the other nodes", view.node_label(node)),
+        Proposal::Factor(factor) => format!("{factor} replicas of each shard do not fit on the nodes"),
+    };
+    Err(reply::failed_precondition(format!(
+        "{replicas}: {} MiB of disk space are missing ({}). Join a node, enlarge those disks, or delete workflows first",
+        mib(total),
+        nodes.collect::<Vec<_>>().join(", ")
+    )))
+}
+
+/// Makes the needed moves that fit. Returns the bytes that each node lacks for its share of the others.
+fn missing_bytes(mut end: Rehearsal) -> BTreeMap<u64, u64> {
+    end.run_needed_moves();
+    let (view, observed) = (&end.view, &end.observed);
+    let (plan, shards) = Plan::new(view, observed);
+    let (mut added, mut missing) = (BTreeMap::<u64, u64>::new(), BTreeMap::<u64, u64>::new());
+    for shard in &shards {
+        let Some(bytes) = plan.actual(shard).map(|actual| actual.data_bytes) else { continue };
+        let staying = shard.replicas.iter().filter(|node| view.keeps_replicas(**node)).count();
+        let room = if staying < shard.replicas.len() { PLANNED } else { URGENT };
+        let is_free = |node: &u64| view.keeps_replicas(*node) && !shard.replicas.contains(node);
+        let lacks = |node: u64| {
+            let added = added.get(&node).copied().unwrap_or(0);
+            (observed.nodes.get(&node).map_or(0, |disk| disk.missing_bytes(added, bytes, room)), node)
+        };
+        let mut targets: Vec<(u64, u64)> = observed.live.iter().copied().filter(is_free).map(lacks).collect();
+        targets.sort_unstable();
+        for (lacking, node) in targets.into_iter().take(plan.factor().saturating_sub(staying)) {
+            *added.entry(node).or_default() += bytes;
+            missing.entry(node).and_modify(|most| *most = lacking.max(*most)).or_insert(lacking);
+        }
+    }
+    missing.retain(|_, bytes| *bytes > 0);
+    missing
+}
+
+impl ObservedNode {
+    /// Returns how many more free bytes the node needs to take a replica of `bytes` and keep `room`, after it has
+    /// stored `incoming` bytes. A disk of unknown size lacks nothing.
+    pub(super) fn missing_bytes(&self, incoming: u64, bytes: u64, room: Room) -> u64 {
+        let needed = incoming.saturating_add(bytes.saturating_mul(2));
+        let needed = needed.saturating_add(room.free_bytes(self.disk_bytes, self.working_bytes));
+        if self.disk_bytes == 0 { 0 } else { needed.saturating_sub(self.free_bytes) }
+    }
+}

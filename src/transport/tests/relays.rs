@@ -1,0 +1,55 @@
+//! A broken link is bridged by a third node, for as long as it is broken.
+
+use bristlecone_proto::node::ClockReading;
+use tokio::time::sleep;
+
+use super::*;
+
+/// Returns three nodes, of which 1 cannot reach 2. Node 3 tells node 1 that it lacks connections to `unconnected`.
+async fn triangle(model: &Model, unconnected: &[u64]) -> [Node; 3] {
+    let net = Net::Model(model.clone());
+    let ((one, two), three) = (pair(&net).await, Node::start(&net, 3).await);
+    one.add_peer(&three).ask(3, "").await.expect("connected");
+    three.add_peer(&two).ask(2, "").await.expect("connected");
+    model.cut_both("n1", "n2");
+    one.peers.record_announcement(3, &ClockReading { unconnected: unconnected.into(), ..ClockReading::default() });
+    [one, two, three]
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_pass_through_a_relay_until_the_link_works_again() {
+    let model = Model::new(7);
+    let [one, two, _three] = triangle(&model, &[]).await;
+    assert_eq!(one.ask(2, "relayed").await, Ok("relayed".into()));
+    assert_eq!(two.handler.callers.lock().last().map(|caller| caller.node_id), Some(1));
+    sleep(TIMEOUT).await;
+    assert_eq!((one.peers.relay_to(2), one.peers.cannot_dial(2), one.peers.is_silent(2)), (Some(3), false, false));
+
+    model.heal_both("n1", "n2");
+    sleep(TIMEOUT).await;
+    assert_eq!(one.ask(2, "direct").await, Ok("direct".into()));
+    assert_eq!((one.peers.relay_to(2), one.peers.has_direct_connection(2)), (None, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_node_with_a_direct_connection_relays() {
+    let [one, _two, _three] = triangle(&Model::new(7), &[2]).await;
+    assert!(matches!(one.ask(2, "").await, Err(PeerError::Unreachable(_))));
+
+    // The announcement is out of date.
+    let [one, _two, three] = triangle(&Model::new(7), &[]).await;
+    three.peers.remove(2);
+    assert!(matches!(one.ask(2, "").await, Err(PeerError::Unreachable(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_serves_only_members() {
+    let model = Model::new(7);
+    let [_one, _two, three] = triangle(&model, &[]).await;
+    let unjoined = Identity { cluster_id: String::new(), ..identity(0) };
+    let stranger = Node::start_as(&Net::Model(model), "n4", unjoined, None).await;
+    let (address, path) = (three.address.as_str().into(), crate::handshake::Path::RelayTo(2));
+    let any = crate::handshake::Expected::AnyNode;
+    let refused = crate::handshake::dial(&stranger.peers.context, &address, any, Lane::Calls, path).await;
+    assert!(refused.is_err_and(|failure| failure.error.to_string().contains("cannot relay")));
+}
