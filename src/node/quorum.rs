@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::node_health::Room;
 use bristlecone_base::node_health::quorum::Redundancy;
 use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name, voters_wanted};
 use bristlecone_proto::node::StopPhase;
@@ -18,7 +17,7 @@ use bristlecone_storage::runtime::tick;
 use metrics::gauge;
 use tokio::time::Instant;
 
-use super::reconciler::{ReconcilerContext, alive};
+use super::reconciler::{ReconcilerContext, alive, has_room};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the groups are assessed while every member runs. Only stalled or suspended replicas can then matter.
@@ -66,14 +65,8 @@ pub(super) fn publish_gauges(ctx: &ReconcilerContext) {
     let live = alive(ctx, &view);
     let groups = assess(ctx, &view, &live, |_, _| true);
     let is_sound = |node: u64, status: Option<&GroupStatus>| {
-        let (has_room, is_linked) = match node == ctx.me {
-            true => (!ctx.health.is_disk_full(), true),
-            false => {
-                let has_room = ctx.clocks.room_of(node).is_none_or(|room| room >= Room::FOR_NEW_WORK);
-                (has_room, ctx.peers.relay_to(node).is_none() && !ctx.peers.cannot_dial(node))
-            }
-        };
-        has_room && is_linked && status.is_none_or(|status| !status.stalled_ms.contains_key(&node))
+        let is_linked = node == ctx.me || (ctx.peers.relay_to(node).is_none() && !ctx.peers.cannot_dial(node));
+        has_room(ctx, node) && is_linked && status.is_none_or(|status| !status.stalled_ms.contains_key(&node))
     };
     let lost = ctx.meta.lost_quorums();
     for (group, redundancy) in &groups {

@@ -39,6 +39,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+pub(super) use self::space::has_room;
 use super::env::Env;
 use super::identity::removed_message;
 

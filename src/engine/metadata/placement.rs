@@ -47,7 +47,7 @@ pub use meta_group::{meta_leader, meta_voters};
 pub use moves::requested_move;
 pub use rebuild::{lost, outage};
 pub(super) use settings::configure;
-pub use settings::{REBUILD_AFTER_DEFAULT, REBUILD_AFTER_MIN, is_home, settings};
+pub use settings::{REBUILD_AFTER_DEFAULT, REBUILD_AFTER_MIN, is_home, rebuild_after, settings};
 pub(super) use sizing::record_size;
 pub use sizing::{BASE_IDLE_MAX, SHARD_BYTES_MAX};
 pub use space::{Proposal, check_space};

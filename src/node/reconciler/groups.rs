@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
-use bristlecone_engine::metadata::{META_GROUP, placement};
+use bristlecone_engine::metadata::{META_GROUP, MetaView, placement};
 use bristlecone_engine::shard::freshness::is_behind_fence;
 use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::membership::{LAG_MAX, Situation, Step, ready_replicas};
 use super::{
     Ineligible, PASS_INTERVAL, Pace, REPORT_TIMEOUT, REST_MAX, RETRY, ReconcilerContext, accepts_leadership, alive,
-    ineligibility,
+    has_room, ineligibility,
 };
 
 /// A leader keeps a group for at least this long, unless it is ineligible. A node that was down may become a group's
@@ -168,6 +168,16 @@ fn require_applied(peer: u64, replicas: &[GroupStatus], group_id: u64, applied: 
     Ok(())
 }
 
+/// Plans the meta group's voters. Like a shard's replica, one is replaced if it stays stalled or its disk is full.
+fn meta_voters(ctx: &ReconcilerContext, view: &MetaView, status: &GroupStatus, ready: &BTreeSet<u64>) -> BTreeSet<u64> {
+    let delay = placement::rebuild_after(&view.cluster);
+    let is_stalled = |node: u64| status.stalled_ms.get(&node).is_some_and(|ms| Duration::from_millis(*ms) >= delay);
+    let is_unfit = |node: &u64| !has_room(ctx, *node) || (is_stalled(*node) && !ctx.peers.is_silent(*node));
+    let unfit: BTreeSet<u64> = view.present_nodes().filter(is_unfit).collect();
+    let lost = &*ctx.lost.lock() | &unfit;
+    placement::meta_voters(view, ctx.me, &status.voters.iter().copied().collect(), &(ready - &unfit), &lost)
+}
+
 /// Returns `None` if this node does not lead the group, the voters are changing, or the metadata lacks the group.
 fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situation> {
     let (view, status) = (ctx.meta.view(), group.status());
@@ -176,12 +186,12 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
     }
     let live = alive(ctx, &view);
     let stays_up = |node: u64| live.contains(&node) && ctx.peers.stop_phase(node) == StopPhase::Running;
-    let ready = ready_replicas(&status, |node| stays_up(node) && group.has_contact_with(node, SILENCE_MAX));
+    // In an idle group, a replica on a hung disk looks caught up.
+    let works = |node: u64| stays_up(node) && !ctx.peers.is_disk_hung(node);
+    let ready = ready_replicas(&status, |node| works(node) && group.has_contact_with(node, SILENCE_MAX));
     let shard = view.shard(group.id());
     let (planned_voters, planned_members) = if group.id() == META_GROUP {
-        let voters: BTreeSet<u64> = status.voters.iter().copied().collect();
-        let voters = placement::meta_voters(&view, ctx.me, &voters, &ready, &ctx.lost.lock());
-        (voters, view.present_nodes().collect())
+        (meta_voters(ctx, &view, &status, &ready), view.present_nodes().collect())
     } else {
         (placement::planned_voters(shard?), placement::planned_voters(shard?))
     };

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::node_health::quorum::voter_sets;
 use bristlecone_base::node_health::{Room, free_min};
 use bristlecone_engine::metadata::{SYSTEM_NAMESPACE, placement, slots};
 use bristlecone_proto::node::{Notice, notice};
-use bristlecone_proto::record::Shard;
 use bristlecone_storage::runtime::{next_tick, tick};
 use bristlecone_storage::vfs::Space;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -34,11 +34,14 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
         let (view, mine) = (ctx.meta.view(), ctx.disk.room());
         let (mut rooms, mut most) = (Vec::new(), Room(0));
         for shard in view.shards() {
-            let of_quorum = room_of_quorum(&ctx, shard);
+            let of_quorum = room_of_quorum(&ctx, &Vec::from_iter(placement::planned_voters(shard)));
             most = most.max(of_quorum);
             if let Some(replica) = ctx.groups.group(shard.group_id) {
                 // The leader will go on writing. If it could not, this replica would be needed to commit deletions.
-                replica.refuse_entries(mine < Room::FOR_REPLICATION && of_quorum >= Room::FOR_RUNNING_WORK);
+                let is_short = mine < Room::FOR_REPLICATION && of_quorum >= Room::FOR_RUNNING_WORK;
+                // A move needs its old voters too, until the new ones have taken over.
+                let can_spare = |voters: &&[u64]| room_of_quorum(&ctx, voters) >= Room::FOR_RUNNING_WORK;
+                replica.refuse_entries(is_short && voter_sets(&replica.status()).iter().all(can_spare));
             }
             // A leader that is short of space hands its shards over, and uses its reserve until then.
             let room = if mine < Room::FOR_RUNNING_WORK { mine } else { of_quorum };
@@ -72,11 +75,18 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
     }
 }
 
-/// Returns the room that a quorum of a shard's voters has. If fewer are live, it is the least room among them.
-fn room_of_quorum(ctx: &ReconcilerContext, shard: &Shard) -> Room {
+/// Returns whether a member's disk has room for new work, or may have.
+pub(crate) fn has_room(ctx: &ReconcilerContext, node: u64) -> bool {
+    match node == ctx.me {
+        true => !ctx.health.is_disk_full(),
+        false => ctx.clocks.room_of(node).is_none_or(|room| room >= Room::FOR_NEW_WORK),
+    }
+}
+
+/// Returns the room that a quorum of `voters` has. If fewer are live, it is the least room among them.
+fn room_of_quorum(ctx: &ReconcilerContext, voters: &[u64]) -> Room {
     let room = |node: u64| if node == ctx.me { Some(ctx.disk.room()) } else { ctx.clocks.room_of(node) };
     let room = |node: u64| room(node).filter(|_| !ctx.peers.is_disk_hung(node));
-    let voters = placement::planned_voters(shard);
     let mut rooms: Vec<Room> = voters.iter().copied().filter_map(room).collect();
     rooms.sort_unstable_by(|one, other| other.cmp(one));
     rooms.get(voters.len() / 2).or(rooms.last()).copied().unwrap_or(Room::AMPLE)

@@ -39,6 +39,7 @@ use crate::wire::{Service, Wire};
 use crate::world::World;
 use crate::{backups, script, zones};
 
+const NO_CLAIM: &str = "no failure";
 const QUEUES: u64 = 6;
 const WORKFLOWS: u64 = 12;
 const REBUILD_AFTER: Duration = Duration::from_secs(10);
@@ -93,6 +94,12 @@ async fn check(
         set_rebuild_delay(world, rng, REBUILD_AFTER).await?;
         let is_rebuilt = async |_| if has_replicas(&victim) { Err(anyhow!("the node keeps replicas")) } else { Ok(()) };
         retry(world, rng, "the rebuild", is_rebuilt).await?;
+        retry(world, rng, "the return of redundancy", async |node| {
+            let status = admin(world, &node).cluster_status(timed(ClusterStatusRequest::default())).await?.into_inner();
+            ensure!(status.survives != NO_CLAIM, "{:?}", status.problems);
+            Ok(())
+        })
+        .await?;
         set_rebuild_delay(world, rng, REBUILD_AFTER_DEFAULT).await?;
         world.counters.count("rebuild during a lasting fault");
     }
@@ -118,7 +125,7 @@ async fn check_claim(
     let others: Vec<_> = world.nodes().into_iter().filter(|node| node.number != victim.number).collect();
     let node = rng.pick(&others).context("no other node")?;
     let failing = match claim.as_str() {
-        "no failure" => return Ok(()),
+        NO_CLAIM => return Ok(()),
         claim if claim.contains("zone") => zones::machines_in(world, zones::zone_of(node)),
         _ => vec![Arc::clone(node)],
     };

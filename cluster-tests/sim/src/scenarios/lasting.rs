@@ -27,10 +27,6 @@ async fn form(seed: u64, nodes: u64, lasting_fault: Option<LastingFault>) -> any
 pub(super) async fn one_fault(seed: u64, nodes: u64, fault: LastingFault) -> anyhow::Result<()> {
     let cluster = form(seed, nodes, Some(fault)).await?;
     lasting::run(&cluster.world, fault, async {}).await;
-    println!(
-        "{fault:?}: {:?}",
-        Vec::from_iter(cluster.world.counters.all().iter().filter(|it| it.0.contains("lasting")))
-    );
     cluster.check()
 }
 

@@ -331,7 +331,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "lasting-fault" => lasting::any_fault(seed).await,
             "full-disks-and-new-nodes" => lasting::full_disks_and_new_nodes(seed).await,
             "lost-shard-and-readiness" => lasting::lost_shard(seed).await,
-            "many-new-workflow-limits" => workflow_limits::many_at_once(&TestCluster::new(seed, 1).await?).await,
+            "many-new-workflow-limits" => workflow_limits::many_at_once(&TestCluster::new(seed, 3).await?).await,
             "move-across-power-failure" => moves::across_power_failure(seed).await,
             "copies-of-different-times" => uneven_copies::in_every_order(seed).await,
             "splits-during-rebuilds" => splits::during_rebuilds(seed).await,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::{ReleaseWorkflowRequest, SetConcurrencyLimitRequest};
 use bristlecone_proto::entity::{EntityId, Quarantine, input};
@@ -102,9 +103,10 @@ async fn quarantine_and_release(cluster: &TestCluster, running: &Running) -> any
 /// New limits do not wait for each other's counts.
 pub(super) async fn many_at_once(cluster: &TestCluster) -> anyhow::Result<()> {
     const LIMITS: u32 = 90;
-    const SYNC_DELAY: Duration = Duration::from_millis(200);
-    let (world, node) = (&cluster.world, cluster.other(&[])?);
-    world.nodes().iter().for_each(|node| node.disk.set_sync_delay(SYNC_DELAY));
+    const LATENCY: Duration = Duration::from_millis(100);
+    let (world, node) = (&cluster.world, cluster.leader(META_GROUP)?);
+    // Every node leads a shard. The metadata commits through the third.
+    world.network.set_latency(&node.host, &cluster.other(&[&node])?.host, LATENCY..=LATENCY);
     let sets = (0..LIMITS).map(async |number| {
         let (namespace, workflow_type) = (NAMESPACE.into(), Some(format!("type-{number}")));
         let set = SetConcurrencyLimitRequest { namespace, workflow_type, queue_max: Some(1), ..Default::default() };
@@ -117,8 +119,8 @@ pub(super) async fn many_at_once(cluster: &TestCluster) -> anyhow::Result<()> {
     };
     until("the counts", is_counted).await?;
     let took = began.elapsed();
-    // Each count ends with a commit.
-    ensure!(took < SYNC_DELAY * LIMITS / 2, "violated: workflow-limits: counted one at a time, in {took:?}");
+    // Each count calls the distant shard.
+    ensure!(took < LATENCY * LIMITS / 2, "violated: workflow-limits: counted one at a time, in {took:?}");
     Ok(())
 }
 

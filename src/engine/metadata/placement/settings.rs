@@ -34,7 +34,8 @@ pub(super) fn is_frozen(view: &MetaView) -> bool {
     view.cluster.placement.as_ref().is_some_and(|placement| placement.is_frozen)
 }
 
-pub(super) fn rebuild_after(cluster: &Cluster) -> Duration {
+/// Returns for how long a replica may be down or stalled before it is rebuilt.
+pub fn rebuild_after(cluster: &Cluster) -> Duration {
     let configured = cluster.placement.as_ref().and_then(|placement| placement.rebuild_after);
     configured.and_then(|time| Duration::try_from(time).ok()).unwrap_or(REBUILD_AFTER_DEFAULT)
 }
