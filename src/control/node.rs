@@ -320,6 +320,9 @@ impl ClusterControl {
         let time = deadline.saturating_duration_since(Instant::now());
         let report = self.ask_status(to, StatusRequest::default(), time).await;
         let report = report.map_err(|reason| unavailable(&format!("node {to} does not respond: {reason}")))?;
+        if report.node.as_ref().is_some_and(|node| node.disk_hung_ms > 0) {
+            return Err(reply::failed_precondition(format!("the disk of node {to} hangs, so it cannot lead")));
+        }
         let replica = report.groups.iter().find(|replica| replica.group_id == group_id);
         let leader = replica.map(|replica| replica.leader).filter(|leader| *leader != 0);
         let Some(leader) = leader else { return Err(unavailable(&format!("group {group_id} has no leader; retry"))) };

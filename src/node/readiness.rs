@@ -21,6 +21,7 @@ use bristlecone_base::members::Responses;
 use bristlecone_base::node_health::quorum::Redundancy;
 use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_proto::node::StatusReply;
+use bristlecone_proto::raft::GroupStatus;
 use bristlecone_raft::{Group, Wait};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::tick;
@@ -43,13 +44,15 @@ const LAG_MAX: Duration = Duration::from_secs(1);
 const LINK_GRACE: Duration = Duration::from_secs(5);
 /// How long a leader may take to report its position.
 const STATUS_TIME: Duration = Duration::from_secs(2);
+/// How long a node that is catching up waits for a shard to get any leader.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The first and the longest pause before an unready node asks its clients to reconnect.
 const REDIRECT_PAUSE_MIN: Duration = Duration::from_secs(1);
 const REDIRECT_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Keeps the node's readiness up to date; runs until the node stops.
 pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
-    let mut caught_up = false;
+    let (mut caught_up, mut lagging_since) = (false, None);
     let mut quorum_seen = Instant::now();
     let mut failing_links = BTreeMap::new();
     loop {
@@ -69,8 +72,11 @@ pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
         };
         let mut reason = failure.or(reason);
         if reason.is_none() && !caught_up {
-            reason = lag(&ctx).await;
+            let waits_for_leaders = lagging_since.get_or_insert_with(Instant::now).elapsed() < LEADER_WAIT_MAX;
+            reason = lag(&ctx, waits_for_leaders).await;
             caught_up = reason.is_none();
+        } else {
+            lagging_since = None;
         }
         // A follower keeps hearing from a leader that has no quorum, so the checks above can miss the loss. A lost
         // shard alone does not make a node unready, because the other shards still serve.
@@ -192,7 +198,7 @@ fn one_way_link(ctx: &ReconcilerContext, reports: &Responses<StatusReply>) -> Op
 }
 
 /// Reports the first replica assigned to this node that is missing, lagging, or not a voter yet.
-async fn lag(ctx: &ReconcilerContext) -> Option<String> {
+async fn lag(ctx: &ReconcilerContext, waits_for_leaders: bool) -> Option<String> {
     let view = ctx.meta.view();
     if !ctx.health.is_caught_up() || view.cluster.cluster_id.is_empty() {
         return Some("its metadata is not current yet".to_string());
@@ -215,6 +221,11 @@ async fn lag(ctx: &ReconcilerContext) -> Option<String> {
     if let Some(fault) = one_way_link(ctx, &reports).filter(|_| !ctx.health.has_been_ready()) {
         return Some(fault);
     }
+    let is_led = |id: u64| {
+        let leads = |node: u64, own: &GroupStatus| own.group_id == id && own.leader == node;
+        reports.by_node.iter().any(|(node, report)| report.groups.iter().any(|own| leads(*node, own)))
+    };
+    groups.retain(|id| waits_for_leaders || *id == META_GROUP || !reports.silent.is_empty() || is_led(*id));
     join_all(groups.into_iter().map(|id| replica_lag(ctx, id, must_vote, &reports))).await.into_iter().flatten().next()
 }
 

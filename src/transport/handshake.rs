@@ -46,6 +46,9 @@ pub(super) const RESOLVE_WAIT: Duration = Duration::from_secs(1);
 pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 /// Timeout for the other side's Hello.
 pub(super) const HELLO_TIME_MAX: Duration = Duration::from_secs(1);
+/// The size of a padded Hello, which exceeds a jumbo frame. With a wrong MTU, a connection would otherwise open, and
+/// hang at its first large message.
+const PADDED_BYTES: usize = 9_100;
 
 /// Size limit of each string in a Hello: cluster id, version, address and rejection message.
 const STRING_BYTES_MAX: usize = 1 << 10;
@@ -262,6 +265,7 @@ pub(super) async fn initiate(
             context.history.publish(&me).await?;
         }
         let mut hello = Hello { expected_node_id, lane: lane.number(), ..own_hello(context, &me) };
+        pad(&mut hello);
         match path {
             Path::Direct => {}
             Path::Relayed => hello.is_relayed = true,
@@ -352,6 +356,8 @@ pub(super) async fn accept(
     if let Err(refused) = &verdict {
         answer.refused = refused.message.split_at(refused.message.floor_char_boundary(STRING_BYTES_MAX)).0.to_string();
         answer.set_refusal(refused.code);
+    } else if !hello.padding.is_empty() {
+        pad(&mut answer);
     }
     if hello.probe {
         answer.connected = !peers.connected().is_empty();
@@ -494,6 +500,10 @@ pub(super) fn own_hello(context: &Context, me: &Identity) -> Hello {
         feature_level_max: levels.max,
         ..context.history.hello_fields(me)
     }
+}
+
+fn pad(hello: &mut Hello) {
+    hello.padding = std::iter::repeat_n(0, PADDED_BYTES.saturating_sub(hello.encoded_len()).max(1)).collect();
 }
 
 /// Writes `hello` as a Hello frame and flushes it.

@@ -240,6 +240,11 @@ impl Link {
                 Err(DialError { cause, error }) => {
                     if let PeerError::Unreachable(_) = &error {
                         self.peer_state.record_dial_failure();
+                        // A leader's heartbeats would keep its followers from electing one that can replicate.
+                        let replicates = matches!(self.lane, Lane::AppendEven | Lane::AppendOdd);
+                        if replicates && failures > 0 {
+                            self.peer_state.record_path_failure(start);
+                        }
                     }
                     self.peer_state.outage.dial_failed(
                         self.peer_state.node_id,
@@ -294,6 +299,7 @@ impl Link {
             why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
             error = proof.withdrawn() => error,
             Some(()) = OptionFuture::from(rerouted) => ConnectionError::Rerouted,
+            () = self.peer_state.path_fails_after(Instant::now()) => ConnectionError::PathFailed,
         };
         if matches!(error, ConnectionError::Withdrawn | ConnectionError::Rerouted) && self.lane == Lane::Calls {
             let finish = async {

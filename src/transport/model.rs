@@ -92,7 +92,12 @@ impl Model {
         self.world.state.lock().condition(from, to).drops_dials = true;
     }
 
-    /// Ends cuts, clogs and dropped dials in one direction.
+    /// Makes a connection hang at its first large write in one direction, as a wrong MTU does.
+    pub fn drop_large_packets(&self, from: &str, to: &str) {
+        self.world.state.lock().condition(from, to).drops_large_packets = true;
+    }
+
+    /// Ends cuts, clogs and drops in one direction.
     pub fn heal(&self, from: &str, to: &str) {
         self.world.state.lock().heal(from, to);
         self.world.healed.notify_waiters();

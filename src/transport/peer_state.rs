@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bristlecone_proto::node::{ClockReading, Hello, StopPhase};
 use bristlecone_raft::{RoundTrip, RoundTripEstimator};
+use bristlecone_storage::planted;
 use metrics::{Counter, Histogram, counter, histogram};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
@@ -45,6 +46,8 @@ pub(super) struct PeerState {
     registration: watch::Sender<Registration>,
     inbound: PerLane<InboundLane>,
     routes: PerLane<parking_lot::Mutex<Route>>,
+    /// The argument of the last [`PeerState::record_path_failure`].
+    path_failed: watch::Sender<Option<Instant>>,
     announcement: parking_lot::Mutex<Option<Announcement>>,
     pub(super) outage: OutageLog,
     pub(super) received_bytes: Counter,
@@ -159,6 +162,7 @@ impl PeerState {
             registration: watch::Sender::default(),
             inbound: PerLane::new(|_| InboundLane::default()),
             routes: PerLane::new(|_| parking_lot::Mutex::default()),
+            path_failed: watch::Sender::new(None),
             announcement: parking_lot::Mutex::default(),
             outage: OutageLog::default(),
             received_bytes: counter!("peer_received_bytes", "peer" => node_id.to_string()),
@@ -270,6 +274,20 @@ impl PeerState {
 
     pub(super) fn set_route(&self, lane: Lane, route: Route) {
         *self.routes.get(lane).lock() = route;
+    }
+
+    /// Ends the outbound connections that were opened before a failed dial began. They may still carry small messages,
+    /// which would hide that the link is broken.
+    pub(super) fn record_path_failure(&self, dialled_at: Instant) {
+        if !planted!(HeartbeatsOutliveReplication) {
+            self.path_failed.send_replace(Some(dialled_at));
+        }
+    }
+
+    /// Waits for such a failure after `time`.
+    pub(super) async fn path_fails_after(&self, time: Instant) {
+        // Cannot fail: the sender lives in `self`.
+        drop(self.path_failed.subscribe().wait_for(|at| at.is_some_and(|at| at > time)).await);
     }
 
     /// Returns a node that relays one of the outbound connections.

@@ -23,7 +23,8 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::handshake::{self, Connection, Expected, Path};
+use super::error::PeerError;
+use super::handshake::{self, Connection, DialError, Expected, Path};
 use super::lane::Lane;
 use super::link::Context;
 use super::network::ByteStream;
@@ -114,8 +115,13 @@ pub(super) async fn dial(
     for relay in candidates.iter().take(ATTEMPTS_MAX) {
         let Some(relay_address) = relay.address() else { continue };
         let connect = async {
-            let path = Path::RelayTo(target.node_id);
-            let outer = handshake::dial(context, &relay_address, Expected::Node(relay), lane, path).await?;
+            let (path, began) = (Path::RelayTo(target.node_id), Instant::now());
+            let outer = handshake::dial(context, &relay_address, Expected::Node(relay), lane, path).await;
+            // This node must not count a link towards its majority over which nothing can be relayed.
+            if matches!(outer, Err(DialError { error: PeerError::Unreachable(_), .. })) {
+                relay.record_path_failure(began);
+            }
+            let outer = outer?;
             let stream = join_stream(outer.reader, outer.writer);
             handshake::initiate(context, stream, address, Expected::Node(target), lane, Path::Relayed).await
         };

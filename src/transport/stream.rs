@@ -62,6 +62,8 @@ pub(super) enum ConnectionError {
     Withdrawn,
     #[error("the direct link works again, so the relay is no longer needed")]
     Rerouted,
+    #[error("new connections to this peer fail")]
+    PathFailed,
 }
 
 impl ConnectionError {
@@ -75,7 +77,8 @@ impl ConnectionError {
             | Self::Stalled
             | Self::Superseded(_)
             | Self::Withdrawn
-            | Self::Rerouted => false,
+            | Self::Rerouted
+            | Self::PathFailed => false,
         }
     }
 }

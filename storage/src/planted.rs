@@ -133,6 +133,8 @@ bugs! {
     SnapshotViewReopened,
     /// A node does not try to reach a peer through a third one.
     NothingRelayed,
+    /// A node keeps sending heartbeats to a peer to which it cannot send entries.
+    HeartbeatsOutliveReplication,
     /// A node that is isolated, or whose disk hangs, keeps its task queues.
     UnfitBrokerKept,
     /// A replica counts as live and as redundancy whenever its node responds.

@@ -32,6 +32,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::FailedOfferClaimed | Bug::EarlyClaimsKept => &["early-offers"],
         Bug::SnapshotViewReopened => &["snapshots", "consistency"],
         Bug::NothingRelayed
+        | Bug::HeartbeatsOutliveReplication
         | Bug::UnfitBrokerKept
         | Bug::RespondingCountsAsLive
         | Bug::SmallReplicasKept

@@ -33,6 +33,8 @@ pub enum LastingFault {
     NoInbound,
     /// It can connect to no peer.
     NoOutbound,
+    /// Its large packets are dropped.
+    WrongMtu,
     /// No sync of its log completes.
     HungDisk,
     /// Each takes up to three seconds.
@@ -49,7 +51,7 @@ pub enum LastingFault {
 
 impl LastingFault {
     /// Every kind.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::BrokenLink,
         Self::OneWayLink,
         Self::FlappingLink,
@@ -62,6 +64,7 @@ impl LastingFault {
         Self::Starved,
         Self::Flapping,
         Self::Dead,
+        Self::WrongMtu,
     ];
 
     /// Returns whether the node's replicas must move to another node that can take them.
@@ -71,7 +74,7 @@ impl LastingFault {
 
     /// Returns whether the node works well at times, so that the status may rightly count on it.
     pub fn is_intermittent(self) -> bool {
-        matches!(self, Self::FlappingLink | Self::Starved | Self::Flapping)
+        matches!(self, Self::FlappingLink | Self::WrongMtu | Self::Starved | Self::Flapping)
     }
 
     /// Keeps `node` in this state until the future is dropped. `nemesis::heal` then undoes it.
@@ -104,6 +107,7 @@ impl LastingFault {
                 }
                 Self::NoInbound => others.for_each(|other| network.drop_dials(&other.host, &node.host)),
                 Self::NoOutbound => others.for_each(|other| network.drop_dials(&node.host, &other.host)),
+                Self::WrongMtu => others.for_each(|other| network.drop_large_packets(&node.host, &other.host)),
                 Self::HungDisk => node.disk.set_sync_delay(Duration::MAX),
                 Self::SlowDisk => node.disk.set_sync_delay(sync_delay),
                 Self::FullDisk => fill(&node, if is_completely_full { 0 } else { percent }),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bristlecone_base::node_health::quorum::is_too_slow;
 use bristlecone_engine::metadata::{group_name, voters_wanted};
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::node::NodeStatus;
@@ -79,7 +80,11 @@ fn reported_faults(view: &ClusterView, status: &ClusterStatusResponse, report: &
     let links = links.chain(relayed).map(|summary| kinds::LINK_DOWN.found(summary).command("doctor"));
     let errors = report.file_problems.iter().flat_map(|files| &files.errors);
     let errors = errors.map(|error| kinds::CANNOT_RESTART.found(format!("{label} would fail to restart: {error}")));
-    links.chain(errors).collect()
+    let slow = (is_too_slow(report) && report.disk_hung_ms == 0).then(|| {
+        let summary = format!("{label} waits {} ms for its CPU or disk, so it is no redundancy", report.delay_ms);
+        kinds::NODE_SLOW.found(summary).command("doctor")
+    });
+    links.chain(errors).chain(slow).collect()
 }
 
 fn node_fault(view: &ClusterView, status: &ClusterStatusResponse, node: &NodeView) -> Option<Finding> {

@@ -52,8 +52,8 @@ kinds! {
         "Start the node with its data directory, or restore the network to its internal address. Only if its disk is \
          lost for good, join a new node and then remove this one. A removal is permanent, and needs a quorum.";
     LINK_DOWN: "link-down", Error, Some("{} connections between running nodes fail"),
-        "Check firewalls, and that the second node's internal address resolves to it on the first. Other nodes relay \
-         their traffic meanwhile, so stop no node unless the cluster still survives a failure.";
+        "Check firewalls, the MTU, and that the second node's internal address resolves to it on the first. Other \
+         nodes relay their traffic meanwhile, so stop no node unless the cluster still survives a failure.";
     CANNOT_RESTART: "cannot-restart", Error, Some("{} invalid or missing files would stop nodes from restarting"),
         "Correct the file, and stop no node until then. The node keeps running with what it last loaded. \
          `bristlecone config validate` checks files before you deploy them.";
@@ -67,11 +67,13 @@ kinds! {
         "Keep the other nodes running until the repair ends. Then check this node's disk and memory. See \
          docs/operate/self-repair.md.";
     DISK_FULL: "disk-full", Error, None,
-        "Enlarge the node's disk, free space on it, or join a node, to which its replicas then move. Never delete \
-         files in the data directory. The node recovers by itself.";
+        "Enlarge the node's disk, free space or inodes on it, or join nodes, to which its replicas then move. If all \
+         disks are full, join at least two. Never delete files in the data directory. The node recovers by itself.";
     DISK_HUNG: "disk-hung", Error, None,
         "Repair the node's disk or volume, and stop no other node meanwhile. If another node has room, the replicas \
          are rebuilt there after the rebuild delay. If none has, join one. See docs/operate/scaling.md.";
+    NODE_SLOW: "node-slow", Error, None,
+        "Check the node's CPU limit and the latency of its disk. If they cannot be improved, replace the node.";
     REPLICA_STALLED: "replica-stalled", Error, Some("{} replicas take no entries"),
         "Read the node's log, check its disk, and check the network from the group's leader to it. If another node \
          has room, the replica is rebuilt there after the rebuild delay.";
@@ -128,8 +130,6 @@ kinds! {
         "Correct or delete the entry. `bristlecone config validate FILE` lists them all. See docs/operate/settings.md.";
     DISK_LOW: "disk-low", Warning, None,
         "Enlarge the node's disk, join a node, or shorten the retention of namespaces, before the disk is full.";
-    NODE_SLOW: "node-slow", Warning, None,
-        "Check the node's CPU limit and the latency of its disk. If they cannot be improved, replace the node.";
     MEMORY_PRESSURE: "memory-pressure", Warning, None,
         "Give the node more memory and raise its --memory-limit, or add nodes. See docs/reference/memory.md.";
     CLOCK_SKEW: "clock-skew", Warning, None,

@@ -418,6 +418,8 @@ impl GroupView {
         let own_report = |node: u64| reports.iter().find(|(of, _)| *of == node).map(|(_, own)| *own);
         let lag = replicas.filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?))).collect();
         let sound = redundancy.live.iter().copied().filter(|node| state(*node) == ReplicaState::Sound);
+        // Whatever keeps a group from electing a leader may outlast the next failure. A new child has had no time.
+        let sound = sound.filter(|_| leader.is_some() || id != mapped);
         let (sets, linked) = (Vec::from_iter(voter_sets.iter().map(Vec::as_slice)), linked(sound.collect(), status));
         let reliable = Redundancy::of_voters(&sets, |node| linked.contains(&node));
         let holders = best.voters.iter().chain(&best.learners).copied();

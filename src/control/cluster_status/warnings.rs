@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use bristlecone_base::node_health::clocks::CLOCK_SKEW_NANOS_MAX;
-use bristlecone_base::node_health::quorum::is_too_slow;
 use bristlecone_base::tls::format_time;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::node::{NodeStatus, StatusReply};
@@ -116,10 +115,6 @@ fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
             Some(hours) => format!(", and will be full in {} days at its present growth", hours / 24),
         };
         found.push(kinds::DISK_LOW.found(format!("the disk of {label} has only {free} of {size} MiB free{growth}")));
-    }
-    if is_too_slow(node) && node.disk_hung_ms == 0 {
-        let summary = format!("{label} waits {} ms for its CPU or disk, so it is no redundancy", node.delay_ms);
-        found.push(kinds::NODE_SLOW.found(summary).command("doctor"));
     }
     if node.is_under_memory_pressure {
         let (used, limit) = (node.memory_bytes >> 20, node.memory_limit_bytes >> 20);

@@ -100,6 +100,12 @@ impl Reports {
         self.nodes.values().flat_map(|reply| &reply.repair).any(|repair| repair.disputed_groups.contains(&group))
     }
 
+    /// Returns the leader that a `later` report of a replica names, unless other replicas know better. 0 means none.
+    pub fn leader_after(&self, later: &GroupStatus) -> u64 {
+        let known = self.replicas(later.group_id).map(|(_, replica)| replica).chain([later]);
+        known.max_by_key(|replica| (replica.term, replica.leader != 0)).map_or(0, |replica| replica.leader)
+    }
+
     /// Returns whether so many of a group's voters have a nearly full disk that the others are no quorum. A split
     /// would then wait for a flush, without end, while it excludes the moves that could free those disks.
     pub fn lacks_room_to_split(&self, group: u64) -> bool {

@@ -4,6 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Buf;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -14,6 +15,9 @@ use super::world::{End, wake};
 
 /// Capacity of one direction of a stream, which models the socket buffers.
 const STREAM_BYTES_MAX: usize = 256 << 10;
+/// What a path with a wrong MTU still carries, and how long it holds back anything larger.
+const PACKET_BYTES_MAX: usize = 600;
+const LOSS_TIME: Duration = Duration::from_secs(3_600);
 
 /// One end of a connection.
 #[derive(Debug)]
@@ -75,7 +79,8 @@ impl AsyncWrite for ModelStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut state = self.world.state.lock();
         let (path, held) = state.path_of(self.write);
-        let due = Instant::now() + state.latency(&path);
+        let is_lost = bytes.len() > PACKET_BYTES_MAX && state.condition(&path.from, &path.to).drops_large_packets;
+        let due = Instant::now() + if is_lost { LOSS_TIME } else { state.latency(&path) };
         let piece_bytes = match state.random.below(4) {
             0 => usize::try_from(state.random.below(bytes.len().max(1) as u64) + 1).unwrap_or(1),
             _ => bytes.len(),

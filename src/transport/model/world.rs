@@ -44,6 +44,7 @@ pub(super) struct Condition {
     pub(super) clogged: bool,
     /// New connections in this direction get no response.
     pub(super) drops_dials: bool,
+    pub(super) drops_large_packets: bool,
 }
 
 #[derive(Debug)]
@@ -99,7 +100,7 @@ impl State {
     /// models TCP's retransmission.
     pub(super) fn heal(&mut self, from: &str, to: &str) {
         let condition = self.condition(from, to);
-        (condition.clogged, condition.drops_dials) = (false, false);
+        (condition.clogged, condition.drops_dials, condition.drops_large_packets) = (false, false, false);
         let lasted = condition.cut_since.take().map(|since| since.elapsed().min(RETRANSMIT_DELAY_MAX));
         let Self { random, pipes, .. } = self;
         for pipe in pipes.values_mut().filter(|pipe| &*pipe.path.from == from && &*pipe.path.to == to) {

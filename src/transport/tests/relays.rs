@@ -32,6 +32,20 @@ async fn calls_pass_through_a_relay_until_the_link_works_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_link_that_drops_large_packets_counts_as_broken() {
+    for (from, to) in [("n1", "n2"), ("n2", "n1")] {
+        let model = Model::new(7);
+        let [one, _two, _three] = triangle(&model, &[]).await;
+        model.heal_both("n1", "n2");
+        model.drop_large_packets(from, to);
+        let large = "x".repeat(5_000);
+        assert_eq!(one.ask(2, &large).await, Ok(large));
+        sleep(TIMEOUT).await;
+        assert_eq!(one.peers.relay_to(2), Some(3));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_node_with_a_direct_connection_relays() {
     let [one, _two, _three] = triangle(&Model::new(7), &[2]).await;
     assert!(matches!(one.ask(2, "").await, Err(PeerError::Unreachable(_))));

@@ -29,8 +29,9 @@ use crate::clients::NAMESPACE;
 use crate::invariants::concurrency::admin;
 use crate::invariants::workflow_limits as invariant;
 use crate::options::Options;
+use crate::rng::Rng;
 use crate::run::is_formed;
-use crate::tenants::{execution, timed};
+use crate::tenants::{self, Client, execution, timed};
 use crate::wire::Service;
 use crate::world::World;
 use crate::{backups, nemesis, script};
@@ -102,13 +103,17 @@ async fn quarantine_and_release(cluster: &TestCluster, running: &Running) -> any
 
 /// New limits do not wait for each other's counts.
 pub(super) async fn many_at_once(cluster: &TestCluster) -> anyhow::Result<()> {
-    const LIMITS: u32 = 90;
+    const LIMITS: u32 = 60;
     const LATENCY: Duration = Duration::from_millis(100);
     let (world, node) = (&cluster.world, cluster.leader(META_GROUP)?);
+    let mut client = Client { world: Arc::clone(world), rng: Rng::of(world.options.seed, "tenants") };
+    for number in 0..LIMITS {
+        tenants::register(&mut client, format!("tenant-{number}")).await.context("no namespace")?;
+    }
     // Every node leads a shard. The metadata commits through the third.
     world.network.set_latency(&node.host, &cluster.other(&[&node])?.host, LATENCY..=LATENCY);
     let sets = (0..LIMITS).map(async |number| {
-        let (namespace, workflow_type) = (NAMESPACE.into(), Some(format!("type-{number}")));
+        let (namespace, workflow_type) = (format!("tenant-{number}"), Some(invariant::TYPE.to_owned()));
         let set = SetConcurrencyLimitRequest { namespace, workflow_type, queue_max: Some(1), ..Default::default() };
         admin(world, &node).set_concurrency_limit(set).await
     });

@@ -2,6 +2,7 @@
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{DrainNodeRequest, DrainNodeResponse};
+use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use tokio::time::Instant;
 
@@ -28,11 +29,14 @@ pub(crate) async fn drain_node(
     }
     loop {
         // Count the transfers to the node first. One that ends meanwhile then shows in the node's own status.
-        let incoming = admin.control.reports(STATUS_TIMEOUT).await.transfers_to(node_id);
+        let reports = admin.control.reports(STATUS_TIMEOUT).await;
+        let incoming = reports.transfers_to(node_id);
         // A node that does not respond may only be busy, so go by what this node's replicas know of their leaders.
         let status = admin.control.status_of(node_id, STATUS_TIMEOUT).await;
         let replicas = status.unwrap_or_else(|| admin.control.local_status()).groups;
-        let left = replicas.iter().filter(|group| group.leader == node_id).count().max(incoming);
+        // A leader that has lost its quorum, or whose disk hangs, is wrong about what it leads.
+        let leads = |own: &&GroupStatus| reports.leader_after(own) == node_id;
+        let left = replicas.iter().filter(leads).count().max(incoming);
         if left == 0 || Instant::now() + POLL_INTERVAL >= deadline {
             return Ok(DrainNodeResponse { leaderships_left: u32::try_from(left).unwrap_or(u32::MAX) });
         }
