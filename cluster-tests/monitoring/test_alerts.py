@@ -38,6 +38,7 @@ def peer(n):
 REQUESTS, ERRORS = 'service_requests{service_name="frontend"}', 'service_errors{service_name="frontend"}'
 LEADER, LEADER_CHANGES = 'raft_has_leader{group="2"}', 'raft_leader_changes{group="2"}'
 LAG = 'raft_replica_lag_entries{group="2",peer="3"}'
+RELAYED = 'peer_relayed{peer="3",peer_name="n3"}'
 BACKLOG_AGE = 'approximate_backlog_age_seconds{namespace="orders",taskqueue="q"}'
 AUDIT_LOSSES = 'audit_records_dropped{kind="administrative"}'
 PEER_EXPIRY, STARTED = "peer_certificate_expiry_timestamp_seconds", "process_start_time_seconds"
@@ -127,6 +128,7 @@ QUIET = {
             between(20, 21, 1),
         )
         | dict.fromkeys(["node_stalled", "cluster_held", "dynamic_config_rejected"], between(20, 28, 1))
+        | {RELAYED: between(20, 23, 1), "storage_hung_seconds": between(20, 21, 90)}
         | {"service_starts_shed": between(0, 20, 0, 500), 'audit_records_dropped{kind="denied"}': per_minute(9)}
     ),
 }
@@ -144,6 +146,7 @@ FIRING = {
     "errors": ("ErrorRateHigh", cluster({REQUESTS: per_minute(600), ERRORS: per_minute(60)})),
     "held": ("Held", cluster({"cluster_held": 1})),
     "cut-off": ("NodeCutOff", cluster(first={"cluster_quorum_lost": 1, peer(2): 0, peer(3): 0, LEADER: 0})),
+    "relayed": ("LinkDown", cluster(first={RELAYED: 1})),
     "not-scraped": ("NodeNotScraped", cluster(first={"up": 0})),
     "not-ready": ("NodeNotReady", cluster(first={"node_ready": 0})),
     "never-joined": ("NodeNotReady", cluster(first={"node_ready": None})),
@@ -162,6 +165,7 @@ FIRING = {
     "quarantine": ("WorkflowsQuarantined", cluster(first={"quarantined_workflows": 2})),
     "full-disk": ("DiskAlmostFull", cluster(first={"storage_free_bytes": 5 * GIB})),
     "large-store": ("DiskHalfFull", cluster(first={"storage_free_bytes": 40 * GIB, "storage_disk_bytes": 55 * GIB})),
+    "hung-disk": ("DiskHung", cluster(first={"storage_hung_seconds": per_minute(60)})),
     "slow-disk": ("DiskSlow", cluster(first=latencies("wal_fsync_latency", 0.2))),
     "write-stalls": ("WritesStalled", cluster(first={"storage_write_stall_seconds_total": per_minute(20)})),
     "pressure": ("MemoryPressure", cluster(first={"memory_budget_pressure": lambda minute: int(minute % 5 > 0)})),

@@ -36,7 +36,7 @@ async fn measure(runs: usize) -> [(&'static str, [f64; 2]); 3] {
     let directory = archival::shared_directory(&mut cluster);
     let backups = Backups { uri: format!("{directory}/backups"), key_file: None, environment: Vec::new() };
     backups.prepare(&mut cluster);
-    archival::configure(&mut cluster, "");
+    archival::configure(&mut cluster, &format!("{directory}/archive"));
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = &Api::new(&cluster.addresses());
@@ -44,7 +44,7 @@ async fn measure(runs: usize) -> [(&'static str, [f64; 2]); 3] {
         api.start(&format!("w-{number}"), "W", "unpolled", &number, "once").await.expect("started")
     };
     stream::iter(0..runs).map(start).buffer_unordered(16).count().await;
-    archival::enable(api, &format!("{directory}/archive"), archival::SHORT_RETENTION).await;
+    archival::enable(api, "", archival::SHORT_RETENTION).await;
     backups.schedule(&cluster, &["--every", "24h", "--continuous"]).await;
     backup::wait_current(&cluster).await;
     let filled = read_so_far(&cluster, port).await;
