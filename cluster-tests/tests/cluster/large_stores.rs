@@ -2,6 +2,8 @@
 //!
 //! Searches read something from every slot that has runs. Their tests, in the engine, use stores with few slots.
 
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::backup::{self, Backups};
@@ -18,25 +20,41 @@ use tonic::Code;
 
 const RUNS: usize = 200;
 const CALLS: usize = 20;
+/// Rows and bytes. One pass over the runs of the large store would read at least twice as many.
+const JOB_READS_MAX: [f64; 2] = [1_000.0, 100_000.0];
 
 #[tier(ci, slow)]
 async fn reads_do_not_grow_with_the_store() {
     let (small, large) = tokio::join!(measure(RUNS), measure(10 * RUNS));
     println!("rows and bytes read: {small:?} from the small store, {large:?} from the large one");
-    for ((what, small), (_, large)) in small.into_iter().zip(large) {
+    for (what, small, large) in [("calls", small.calls, large.calls), ("deletion", small.deletion, large.deletion)] {
         assert!(small.iter().all(|read| *read > 0.0), "{what}");
         assert!(small.iter().zip(large).all(|(small, large)| large < 2.0 * small), "{what}: {small:?}, {large:?}");
     }
+    // Rows that are still in the write buffer are not counted, so the two stores cannot be compared.
+    assert!(large.jobs.iter().zip(JOB_READS_MAX).all(|(read, max)| *read < max), "{:?}", large.jobs);
 }
 
-/// Returns the rows and bytes that a node reads for each kind of work, with the jobs that run meanwhile.
-async fn measure(runs: usize) -> [(&'static str, [f64; 2]); 3] {
+/// Rows and bytes that a node has read.
+#[derive(Debug)]
+struct Reads {
+    /// For a fixed set of calls, and for the jobs that ran meanwhile.
+    calls: [f64; 2],
+    /// To close, archive and back up a fixed number of runs.
+    jobs: [f64; 2],
+    /// For each run of a deleted namespace.
+    deletion: [f64; 2],
+}
+
+async fn measure(runs: usize) -> Reads {
     let (mut cluster, port) = (Cluster::unstarted(&format!("store-of-{runs}"), 1), free_port());
     cluster.node(1).flags.extend(["--metrics-port".into(), port.to_string()]);
     let directory = archival::shared_directory(&mut cluster);
     let backups = Backups { uri: format!("{directory}/backups"), key_file: None, environment: Vec::new() };
     backups.prepare(&mut cluster);
-    archival::configure(&mut cluster, &format!("{directory}/archive"));
+    // Frequent retention sweeps would make the reads depend on the time that each step takes.
+    let delay = "--set=history.archivalProcessorArchiveDelay=100ms";
+    cluster.node(1).flags.extend([format!("--archival-uri={directory}/archive"), delay.into()]);
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = &Api::new(&cluster.addresses());
@@ -44,7 +62,7 @@ async fn measure(runs: usize) -> [(&'static str, [f64; 2]); 3] {
         api.start(&format!("w-{number}"), "W", "unpolled", &number, "once").await.expect("started")
     };
     stream::iter(0..runs).map(start).buffer_unordered(16).count().await;
-    archival::enable(api, "", archival::SHORT_RETENTION).await;
+    archival::enable(api, "", Duration::from_secs(86_400)).await;
     backups.schedule(&cluster, &["--every", "24h", "--continuous"]).await;
     backup::wait_current(&cluster).await;
     let filled = read_so_far(&cluster, port).await;
@@ -59,21 +77,20 @@ async fn measure(runs: usize) -> [(&'static str, [f64; 2]); 3] {
     }
     let called = read_so_far(&cluster, port).await;
 
-    let close = |number| async move {
-        let id = format!("closed-{number}");
-        archival::wait_purged(api, &id, &archival::close_run(api, &id, &number).await).await;
-    };
-    stream::iter(0..CALLS).for_each_concurrent(None, close).await;
+    for number in 0..CALLS {
+        archival::close_run(api, &format!("closed-{number}"), &number).await;
+    }
+    archival::wait_archived(&cluster, 1).await;
     backup::wait_current(&cluster).await;
-    let purged = read_so_far(&cluster, port).await;
+    let archived = read_so_far(&cluster, port).await;
 
     delete_namespace(&cluster, api).await;
     let deleted = read_so_far(&cluster, port).await;
-    [
-        ("calls", [0, 1].map(|at| called[at] - filled[at])),
-        ("archival, retention and backup", [0, 1].map(|at| purged[at] - called[at])),
-        ("deletion, per run", [0, 1].map(|at| (deleted[at] - purged[at]) / (runs + CALLS) as f64)),
-    ]
+    Reads {
+        calls: [0, 1].map(|at| called[at] - filled[at]),
+        jobs: [0, 1].map(|at| archived[at] - called[at]),
+        deletion: [0, 1].map(|at| (deleted[at] - archived[at]) / (runs + CALLS) as f64),
+    }
 }
 
 /// Returns the rows and bytes from a sample that the node takes after this call.
