@@ -114,7 +114,7 @@ pub(super) struct Connection {
     /// Whether the dialler asked for a specific node. A dialler keeps one such connection open per lane. Each of its
     /// other connections carries a single call.
     pub(super) is_persistent: bool,
-    /// What the other side's Hello says about the path.
+    /// The relay fields of the other side's Hello.
     pub(super) path: Path,
     /// `None` on a restricted connection.
     pub(super) peer_state: Option<Arc<PeerState>>,

@@ -22,7 +22,7 @@ const DELAY_MS_MAX: u64 = 250;
 /// The end of the error for a lost quorum.
 const OPEN_OUTCOME: &str = ". A change that was in progress may still take effect";
 
-/// What a replica can do for its group, from the worst state to the best.
+/// The health of a replica, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReplicaState {
     /// Its node does not report it.

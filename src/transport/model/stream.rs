@@ -15,7 +15,7 @@ use super::world::{End, wake};
 
 /// Capacity of one direction of a stream, which models the socket buffers.
 const STREAM_BYTES_MAX: usize = 256 << 10;
-/// What a path with a wrong MTU still carries, and how long it holds back anything larger.
+/// The largest write that passes a path with a wrong MTU, and the delay of a larger one.
 const PACKET_BYTES_MAX: usize = 600;
 const LOSS_TIME: Duration = Duration::from_secs(3_600);
 

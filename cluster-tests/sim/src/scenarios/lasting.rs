@@ -54,7 +54,8 @@ pub(super) async fn full_disks_and_new_nodes(seed: u64) -> anyhow::Result<()> {
     for node in &old {
         fill(node, 70);
     }
-    sleep(Duration::from_secs(5)).await;
+    let is_full = |node: &Arc<SimNode>| internals(node).is_ok_and(|node| node.health.rejects_starts());
+    until("the nodes to measure their disks", async || old.iter().all(is_full)).await?;
     ensure!(cluster.start_workflow_at(&old[0]).await.is_err(), "the disks are not full");
     for _ in 0..3 {
         cluster.world.add_node();
@@ -74,9 +75,12 @@ pub(super) async fn lost_shard(seed: u64) -> anyhow::Result<()> {
     let leader = cluster.leader(shard.group_id)?;
     let followers: Vec<_> = voters.iter().filter(|node| node.number != leader.number).collect();
     followers[0].disk.set_sync_delay(Duration::MAX);
-    sleep(Duration::from_secs(10)).await;
+    let hung = internals(followers[0])?.health;
+    until("the disk to count as hung", async || hung.disk_hung_for().is_some()).await?;
     world.crash(followers[1], true);
-    sleep(Duration::from_secs(5)).await;
+    let lost = internals(&others[0])?.meta;
+    let is_reported = async || lost.lost_quorums().contains(shard.group_id);
+    until("the loss to be reported", is_reported).await.context("violated: lasting")?;
     for _ in 0..40 {
         // These make the shard's leader fail to commit.
         drop(cluster.start_workflow_at(&leader).await);

@@ -80,6 +80,7 @@ pub(super) async fn across_power_failure(seed: u64) -> anyhow::Result<()> {
     let (old, target) = (world.nodes(), cluster.join().await?);
     let ids = source.id().zip(target.id()).context("a node has no id")?;
     admin(world, &meta_leader).move_shard(MoveShardRequest { group_id, source: ids.0, target: ids.1 }).await?;
+    // These times are the schedule of the fault. The target is absent for less than the 30 s that abandon a move.
     sleep(Duration::from_secs(2)).await;
     world.nodes().iter().for_each(|node| world.crash(node, true));
     sleep(Duration::from_secs(9)).await;
