@@ -1,61 +1,123 @@
-//! The first election after a majority of a group's voters has restarted, which skips many terms.
+//! The first election after a majority of a group's voters has restarted.
 //!
 //! Such a majority may run on copies of its disks. A copy of another disk may be newer by some elections, and may be
 //! started later. Raft would prefer its log, and replace what the majority has acknowledged since. It could also take
-//! the majority's new entries for its own, if they had the same ids.
+//! the majority's new entries for its own, if they had the same ids. And if a newer copy won some groups but not the
+//! others, the metadata could name a shard that the winner of its parent has never split off.
 //!
 //! # Contract
-//! - A replica is *cold* from its opening until it has a leader or learns of the skipped terms. A new group is not.
-//! - If a candidate and the voters that grant its pre-vote are a cold majority, it raises its term by
-//!   [`SKIPPED_TERMS`] and campaigns again. Raising a term is always safe.
-//! - So a later copy is behind in terms. It loses every election, and is found to be forked if it has other entries.
+//! A replica is *cold* from its opening until it has a leader. A new group is not. These rules apply when a cold voter
+//! grants a pre-vote to a cold candidate. They only delay a candidate or raise its term, which is always safe.
+//!
+//! 1. The grant does not count before the node has joined the [first group](crate::RaftConfig::first_group). So a copy
+//!    that lost there, although it is newer, wins no other group. Once it is found to be forked, it also abstains.
+//! 2. It does not count while a cold voter with a longer log responds, for up to [`YIELD_TIME`]. So a newer copy that
+//!    is running wins every group.
+//! 3. With a majority of such grants, the candidate raises its term by [`SKIPPED_TERMS`] and campaigns again. So a
+//!    later copy is behind in terms. It loses every election, and is found to be forked if it has other entries.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bristlecone_storage::log::Log;
 use bristlecone_storage::planted;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use crate::group::Group;
+use crate::groups::Node;
 use crate::log_store::decode_vote;
+use crate::types::LogId;
 use crate::{FIRST_INDEX, GroupId, NodeId};
 
 /// Far more elections than take place between the snapshots of two disks.
 pub(crate) const SKIPPED_TERMS: u64 = 100_000;
+/// Enough for the elections of the voter with the longest log. It may be unable to win, so there is a limit.
+const YIELD_TIME: Duration = Duration::from_secs(4);
 
 /// One replica's part in a cold start.
 #[derive(Debug)]
 pub(crate) struct ColdStart {
     /// A term from this one on shows that terms were skipped.
     skipped_from: u64,
-    /// The cold voters that have granted a pre-vote, or `None` if this replica has had a leader.
-    granted: Mutex<Option<BTreeSet<NodeId>>>,
+    /// `None` once the replica has had a leader.
+    cold: Mutex<Option<Cold>>,
+}
+
+#[derive(Debug, Default)]
+struct Cold {
+    awaits_first_group: bool,
+    yields_since: Option<Instant>,
+    /// The cold voters that have granted a pre-vote.
+    granted: BTreeSet<NodeId>,
 }
 
 impl ColdStart {
     /// Creates the state of a replica that is being opened.
-    pub fn new(log: &Log, group: GroupId) -> Self {
-        let state = log.state(group);
-        let term = state.vote.and_then(|vote| decode_vote(vote).ok()).map_or(0, |vote| vote.leader_id.term);
-        let has_history = state.last.is_some_and(|last| last.index > FIRST_INDEX) && !planted!(ColdStartInNextTerm);
+    pub fn new(log: &Log, group: GroupId, first_group: Option<GroupId>) -> Self {
+        let has_history =
+            log.state(group).last.is_some_and(|last| last.index > FIRST_INDEX) && !planted!(ColdStartInNextTerm);
+        let awaits_first_group = first_group.is_some_and(|first| first != group) && !planted!(ColdGroupsElectApart);
+        let cold = has_history.then(|| Cold { awaits_first_group, ..Cold::default() });
         // The candidate may have begun from a lower term than this replica.
-        Self { skipped_from: term + SKIPPED_TERMS / 2, granted: Mutex::new(has_history.then(BTreeSet::new)) }
+        Self { skipped_from: stored_term(log, group) + SKIPPED_TERMS / 2, cold: Mutex::new(cold) }
     }
 
     /// Records that the replica leads, or follows a leader.
     pub fn end(&self) {
-        *self.granted.lock() = None;
+        *self.cold.lock() = None;
     }
 
-    /// Returns whether the replica is cold in an election for `term`.
-    pub fn is_cold(&self, term: u64) -> bool {
-        term < self.skipped_from && self.granted.lock().is_some()
+    /// Returns whether the replica has had no leader since it was opened.
+    pub fn is_cold(&self) -> bool {
+        self.cold.lock().is_some()
+    }
+
+    /// Returns whether rule 1 still applies.
+    pub fn awaits_first_group(&self) -> bool {
+        self.cold.lock().as_ref().is_some_and(|cold| cold.awaits_first_group)
+    }
+
+    /// Returns whether rule 2 still applies. Its time runs from the first call.
+    pub fn yields(&self) -> bool {
+        let is_early = |cold: &mut Cold| cold.yields_since.get_or_insert_with(Instant::now).elapsed() < YIELD_TIME;
+        self.cold.lock().as_mut().is_some_and(is_early) && !planted!(ColdGroupsElectApart)
     }
 
     /// Records that a cold `voter` has granted a pre-vote for `term`. Returns whether terms must be skipped now.
     pub fn must_skip(&self, term: u64, voter: NodeId, voters: usize) -> bool {
-        let mut granted = self.granted.lock();
-        let Some(granted) = granted.as_mut().filter(|_| term < self.skipped_from) else { return false };
-        granted.insert(voter);
-        granted.len() + 1 > voters / 2
+        let mut cold = self.cold.lock();
+        let Some(cold) = cold.as_mut().filter(|_| term < self.skipped_from) else { return false };
+        cold.granted.insert(voter);
+        cold.granted.len() + 1 > voters / 2
     }
+}
+
+/// Ends rule 1 for all `open` groups, if this node has joined the `first` one or has no replica of it.
+pub(crate) fn release_after_first_group(open: &[Group], first: Option<GroupId>) {
+    if open.iter().find(|group| Some(group.id()) == first).is_none_or(has_joined) {
+        for group in open {
+            if let Some(cold) = &mut *group.inner.link.cold_start.cold.lock() {
+                cold.awaits_first_group = false;
+            }
+        }
+    }
+}
+
+/// Returns whether a replica takes no part in its first election, because this node is forked in the first group.
+pub(crate) fn abstains(node: &Node, group: &Group) -> bool {
+    let first = || node.env.config.first_group.and_then(|first| node.group(first));
+    group.inner.link.cold_start.awaits_first_group() && first().is_some_and(|first| first.forked_at().is_some())
+}
+
+/// Returns whether a replica has applied an entry of its current leader, and was not forked before that.
+fn has_joined(group: &Group) -> bool {
+    let applied = group.inner.shared.with_applied(|applied| applied.log_id);
+    // The published term may lag behind the stored one.
+    let is_current = |applied: LogId| applied.leader_id.term >= stored_term(&group.inner.log, group.id());
+    !group.inner.link.cold_start.is_cold() && group.forked_at().is_none() && applied.is_some_and(is_current)
+}
+
+fn stored_term(log: &Log, group: GroupId) -> u64 {
+    log.state(group).vote.and_then(|vote| decode_vote(vote).ok()).map_or(0, |vote| vote.leader_id.term)
 }

@@ -50,6 +50,8 @@ pub struct RaftConfig {
     pub deferral_delay: Duration,
     /// A group whose followers serve reads, and therefore get entries and commits without these two delays.
     pub prompt_group: Option<GroupId>,
+    /// A group that describes the others, and is therefore elected before them after a restart (`cold_start.rs`).
+    pub first_group: Option<GroupId>,
     /// Capacity of each group's openraft channels. Senders wait when a channel is full.
     pub channel_size: u64,
     /// Maximum number of entries applied in one write to the state store.
@@ -106,6 +108,7 @@ impl Default for RaftConfig {
             commit_delay: Duration::from_millis(50),
             deferral_delay: Duration::from_millis(40),
             prompt_group: None,
+            first_group: None,
             channel_size: 1024,
             apply_entries_max: 256,
             apply_bytes_max: 4 << 20,

@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::NodeId;
+use crate::cold_start::release_after_first_group;
 use crate::group::Group;
 use crate::groups::Groups;
 use crate::round_trip::{RoundTrip, Wait};
@@ -119,6 +120,9 @@ pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
             pulses.send(env, &open);
         }
         let overdue = open.iter().filter(|group| group.update_election_timer()).count();
+        if overdue > 0 {
+            release_after_first_group(&open, env.config.first_group);
+        }
         let mut next = if overdue > 0 { pulse_at.min(next_tick(heartbeat / 2)) } else { pulse_at };
         let awake: Vec<Group> = open.into_iter().filter(Group::needs_heartbeats).collect();
         if !awake.is_empty() {

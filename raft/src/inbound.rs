@@ -22,7 +22,7 @@ use crate::log_store::decode_vote;
 use crate::snapshot::SnapshotData;
 use crate::transport::Lane;
 use crate::types::{self, LogId, Vote};
-use crate::{NodeId, sleep, snapshot_send, tombstone};
+use crate::{NodeId, cold_start, sleep, snapshot_send, tombstone};
 
 impl Groups {
     /// Handles a request that `from` sent with [`crate::Transport::call`], and returns the encoded response.
@@ -53,8 +53,8 @@ async fn serve(node: &Arc<Node>, from: NodeId, request: Request) -> Result<Bytes
     let group = node.group(request.group).ok_or(Status::NoSuchGroup);
     match request.kind {
         Kind::Append => append(&group?, from, request.body).await,
-        Kind::Vote => vote(&group?, request.body, false).await,
-        Kind::PreVote => vote(&group?, request.body, true).await,
+        Kind::Vote => vote(node, &group?, request.body, false).await,
+        Kind::PreVote => vote(node, &group?, request.body, true).await,
         Kind::Transfer => transfer(&group?, request.body).await,
         Kind::SnapshotOpen => snapshot_open(node, &group?, request.body),
         Kind::SnapshotChunk => {
@@ -126,7 +126,7 @@ fn consecutive(previous: Option<LogId>, entries: &[crate::entry::Entry]) -> bool
     entries.iter().zip(first..).all(|(entry, index)| entry.log_id.index == index)
 }
 
-async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
+async fn vote(node: &Node, group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
     let rpc: frame::VoteRequest = decode(body)?;
     let candidate = rpc.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
     let last_log_id = rpc.last.as_ref().map(types::log_id_from);
@@ -136,7 +136,7 @@ async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
     let leadership_transfer_from = rpc.transfer_from.as_ref().map(types::vote_from);
     // As with openraft's lease, only the leader that this replica follows can waive it.
     let is_transfer = leadership_transfer_from.is_some() && leadership_transfer_from == vote;
-    if is_unfit || (!is_transfer && group.has_sleeping_leader()) {
+    if is_unfit || cold_start::abstains(node, group) || (!is_transfer && group.has_sleeping_leader()) {
         let response = frame::VoteResponse { vote: vote.as_ref().map(types::vote_to), last, ..Default::default() };
         return Ok(frame::response(&response));
     }
@@ -148,7 +148,7 @@ async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
         vote: Some(types::vote_to(&response.vote)),
         last: response.last_log_id.as_ref().map(types::log_id_to),
         granted: response.vote_granted,
-        is_cold: group.inner.link.cold_start.is_cold(candidate.leader_id.term),
+        is_cold: group.inner.link.cold_start.is_cold(),
     }))
 }
 

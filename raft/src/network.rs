@@ -16,7 +16,7 @@ use bristlecone_raft_proto::record;
 use bristlecone_storage::log::Log;
 use bristlecone_storage::planted;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -122,7 +122,7 @@ impl Link {
     ) -> Self {
         Self {
             me,
-            cold_start: ColdStart::new(&log, shared.group),
+            cold_start: ColdStart::new(&log, shared.group, config.first_group),
             shared,
             transport,
             snapshots,
@@ -145,6 +145,10 @@ impl Link {
         if let Some(peer) = self.peers.lock().get(&to) {
             peer.pace.hurry();
         }
+    }
+
+    fn voters(&self) -> Vec<NodeId> {
+        self.shared.with_applied(|applied| applied.membership.membership().voter_ids().collect())
     }
 
     fn peer(&self, to: NodeId) -> Arc<Peer> {
@@ -350,20 +354,34 @@ impl Client {
         };
         let request = frame::request(kind, self.link.shared.group, &message);
         let wait = option.hard_ttl().max(self.link.config.lease());
-        let response: frame::VoteResponse = self.link.call(self.to, Lane::Control, request, wait).await?;
+        let response: frame::VoteResponse = self.link.call(self.to, Lane::Control, request.clone(), wait).await?;
         let vote = response.vote.as_ref().ok_or_else(|| status_error(self.to, Status::Malformed))?;
         if planted!(TermResumed) && types::vote_from(vote).leader_id == rpc.vote.leader_id {
             return Ok(VoteResponse::new(rpc.vote, None, true));
         }
-        let term = rpc.vote.leader_id.term;
-        let voters = || self.link.shared.with_applied(|applied| applied.membership.membership().voter_ids().count());
+        let (term, cold_start) = (rpc.vote.leader_id.term, &self.link.cold_start);
         let is_cold_grant = kind == Kind::PreVote && response.granted && response.is_cold;
-        if is_cold_grant && self.link.cold_start.must_skip(term, self.to, voters()) {
+        if is_cold_grant
+            && (cold_start.awaits_first_group()
+                || (cold_start.yields() && self.finds_longer_log(&request, rpc.last_log_id).await))
+        {
+            return Err(RPCError::Unreachable(Unreachable::from_string("this replica delays its first election")));
+        }
+        if is_cold_grant && cold_start.must_skip(term, self.to, self.link.voters().len()) {
             // openraft adopts the vote in a rejection, and campaigns again.
             let leader_id = LeaderId { term: term + SKIPPED_TERMS, node_id: self.to };
             return Ok(VoteResponse::new(Vote { leader_id, committed: false }, None, false));
         }
         Ok(VoteResponse::new(types::vote_from(vote), response.last.as_ref().map(types::log_id_from), response.granted))
+    }
+
+    /// Sends a `pre_vote` to the remaining voters. Returns whether a cold one has a log that ends after `last`.
+    async fn finds_longer_log(&self, pre_vote: &Bytes, last: Option<LogId>) -> bool {
+        let link = &self.link;
+        let others = link.voters().into_iter().filter(|node| ![link.me, self.to].contains(node));
+        let ask = |node| link.call::<frame::VoteResponse>(node, Lane::Control, pre_vote.clone(), link.config.heartbeat);
+        let responses = join_all(others.map(ask)).await;
+        responses.iter().flatten().any(|it| it.is_cold && it.last.as_ref().map(types::log_id_from) > last)
     }
 }
 

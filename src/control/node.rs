@@ -254,7 +254,7 @@ impl ClusterControl {
             transfer_targets: self.transfer_targets.lock().clone(),
             relays: members().filter_map(|node| Some((node, self.router.peers().relay_to(node)?))).collect(),
             disk_hung_ms: self.health.disk_hung_for().map_or(0, |time| time.as_secs() * 1_000),
-            delay_ms: u64::try_from(clocks.stall_detector.median_delay().as_millis()).unwrap_or(u64::MAX),
+            delay_ms: u64::try_from(clocks.stall_detector.usual_delay().as_millis()).unwrap_or(u64::MAX),
             working_bytes: disk.working_bytes(),
             disk_full_in_seconds: disk.time_until_full().map(|time| time.as_secs()),
         };

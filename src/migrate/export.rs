@@ -7,7 +7,7 @@
 //!
 //! | Phase | The job | After a crash |
 //! | --- | --- | --- |
-//! | `ExportCopying` | copies settings and closed runs | starts over, and only compares the runs that exist |
+//! | `ExportCopying` | copies settings and closed runs | continues at the reported position |
 //! | `ExportDraining` | waits for running activities | keeps waiting |
 //! | `ExportQuiescing` | waits for workflow tasks and messages | keeps waiting |
 //! | `ExportHeld` | checks again after a fence, and copies the rest | starts over, unless the copy is complete |
@@ -34,7 +34,8 @@ use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::migration::{Finding, Migration, Options, Phase, Progress, finding};
+use bristlecone_proto::migration::export_position::Note;
+use bristlecone_proto::migration::{ExportPosition, Finding, Migration, Options, Phase, Progress, finding};
 use bristlecone_proto::node::migration_change::{Advance, Kind, Report};
 use bristlecone_proto::node::scan_runs::{Cursor, Part};
 use bristlecone_proto::record::Namespace;
@@ -97,8 +98,8 @@ struct State {
     progress: Progress,
     /// The blockers that the latest check has found.
     blockers: Option<String>,
-    /// The notes for the operator, by subject: a message, and the number of cases.
-    notes: BTreeMap<&'static str, (&'static str, u64)>,
+    /// The notes for the operator, by subject.
+    notes: BTreeMap<String, Note>,
     /// The settings that were last copied to Temporal.
     copied_settings: Option<Namespace>,
     /// The earliest time at which a copied run with open relatives times out, and its workflow id.
@@ -180,7 +181,7 @@ impl Context {
         let failure = match target {
             Err(status) => status.message().to_owned(),
             Ok(target) => {
-                let (large_copies, state) = (Semaphore::new(runs::LARGE_COPIES), Mutex::default());
+                let (large_copies, state) = (Semaphore::new(runs::LARGE_COPIES), Mutex::new(State::resume(migration)));
                 let export = Export { ctx: self, id, attempt, target, rename, large_copies, state };
                 let outcome = tokio::select! {
                     biased;
@@ -220,7 +221,11 @@ impl Context {
             ),
         };
         let findings = vec![self.finding(finding::Kind::Note, format!("namespace {name} in Temporal"), message)];
-        let progress = migration.progress.clone().map(|progress| Progress { error: String::new(), ..progress });
+        let progress = migration.progress.clone().map(|progress| Progress {
+            error: String::new(),
+            export_position: None,
+            ..progress
+        });
         let report = Kind::Report(Report { progress, findings });
         drop(self.meta.change_migration(&namespace.id, migration.attempt, report, deadline()).await);
         drop(self.advance(&namespace.id, migration.attempt, Phase::ExportUndoing, Phase::ExportStopped, "").await);
@@ -419,9 +424,10 @@ impl Export<'_> {
     }
 
     /// Adds `count` cases to a note about something that the export does not preserve.
-    fn note(&self, subject: &'static str, message: &'static str, count: usize) {
+    fn note(&self, subject: &str, message: &str, count: usize) {
         if count > 0 {
-            self.state.lock().notes.entry(subject).or_insert((message, 0)).1 += count as u64;
+            let new = || Note { message: message.into(), count: 0 };
+            self.state.lock().notes.entry(subject.into()).or_insert_with(new).count += count as u64;
         }
     }
 
@@ -434,14 +440,51 @@ impl Export<'_> {
 
     async fn report(&self) {
         let report = {
-            let state = self.state.lock();
-            let notes = state.notes.iter().map(|(subject, (message, count))| {
-                self.ctx.finding(finding::Kind::Note, format!("{subject} ({count})"), (*message).to_owned())
+            let mut state = self.state.lock();
+            state.save_position();
+            let notes = state.notes.iter().map(|(subject, Note { message, count })| {
+                self.ctx.finding(finding::Kind::Note, format!("{subject} ({count})"), message.clone())
             });
             let waiting = state.blockers.clone().map(|it| self.ctx.finding(finding::Kind::Note, "waiting".into(), it));
             Report { progress: Some(state.progress.clone()), findings: waiting.into_iter().chain(notes).collect() }
         };
         drop(self.ctx.meta.change_migration(self.id, self.attempt, Kind::Report(report), deadline()).await);
+    }
+}
+
+impl State {
+    /// Continues at the position that an earlier leader has reported.
+    fn resume(migration: &Migration) -> Self {
+        let Some(position) = migration.progress.as_ref().and_then(|it| it.export_position.clone()) else {
+            return Self::default();
+        };
+        let is_first_pass_done = migration.phase() != Phase::ExportCopying;
+        let cursor = |time: &i64| Cursor { time: *time, run_ids: Vec::new() };
+        Self {
+            closed: (0..).zip(position.copied_before.iter().map(cursor)).collect(),
+            notes: position.notes.clone(),
+            progress: Progress {
+                runs_total: migration.progress.as_ref().map_or(0, |it| it.runs_total),
+                runs_copied: position.runs_copied,
+                is_first_pass_done,
+                export_position: Some(position),
+                ..Progress::default()
+            },
+            ..Self::default()
+        }
+    }
+
+    /// Puts the position into the progress. It stays as it is after the first pass, when open runs are counted too.
+    fn save_position(&mut self) {
+        let Some(last) = self.closed.keys().next_back().filter(|_| !self.progress.is_first_pass_done) else { return };
+        let time = |slot| self.closed.get(&slot).map_or(0, |cursor| cursor.time);
+        // The ids of the runs at a cursor's time would make the record too large, so those are compared again.
+        let repeated = self.closed.values().map(|cursor| cursor.run_ids.len() as u64).sum();
+        self.progress.export_position = Some(ExportPosition {
+            copied_before: (0..=*last).map(time).collect(),
+            runs_copied: self.progress.runs_copied.saturating_sub(repeated),
+            notes: self.notes.clone(),
+        });
     }
 }
 
@@ -482,4 +525,27 @@ fn pause_max(options: Options) -> Duration {
 
 fn deadline() -> Instant {
     Instant::now() + CALL_TIMEOUT
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_leader_continues_at_the_reported_position() {
+        let mut state = State::default();
+        for (slot, time, run_id) in [(2, 10, "a"), (2, 20, "b"), (0, 5, "c")] {
+            state.closed.entry(slot).or_default().advance(time, run_id.into());
+            state.progress.runs_copied += 1;
+        }
+        state.notes.insert("closed runs".into(), Note { message: "are not copied".into(), count: 7 });
+        state.save_position();
+        // An open run, which the next leader copies again.
+        (state.progress.is_first_pass_done, state.progress.runs_copied) = (true, 4);
+        state.save_position();
+
+        let resumed = State::resume(&Migration { progress: Some(state.progress), ..Migration::default() });
+        assert!(resumed.closed.values().map(|cursor| cursor.time).eq([5, 0, 20]));
+        assert_eq!((resumed.progress.runs_copied, resumed.notes), (1, state.notes), "b and c are compared again");
+    }
 }

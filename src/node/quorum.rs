@@ -17,7 +17,7 @@ use bristlecone_storage::runtime::tick;
 use metrics::gauge;
 use tokio::time::Instant;
 
-use super::reconciler::{ReconcilerContext, alive, has_room};
+use super::reconciler::{ReconcilerContext, alive, has_room, is_disk_hung};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the groups are assessed while every member runs. Only stalled or suspended replicas can then matter.
@@ -66,7 +66,11 @@ pub(super) fn publish_gauges(ctx: &ReconcilerContext) {
     let groups = assess(ctx, &view, &live, |_, _| true);
     let is_sound = |node: u64, status: Option<&GroupStatus>| {
         let is_linked = node == ctx.me || (ctx.peers.relay_to(node).is_none() && !ctx.peers.cannot_dial(node));
-        has_room(ctx, node) && is_linked && status.is_none_or(|status| !status.stalled_ms.contains_key(&node))
+        let is_too_slow = if node == ctx.me { ctx.clocks.is_too_slow() } else { ctx.clocks.is_peer_too_slow(node) };
+        has_room(ctx, node)
+            && is_linked
+            && !is_too_slow
+            && status.is_none_or(|status| !status.stalled_ms.contains_key(&node))
     };
     let lost = ctx.meta.lost_quorums();
     for (group, redundancy) in &groups {
@@ -96,10 +100,9 @@ fn assess(
 ) -> BTreeMap<u64, Redundancy> {
     // A peer can be live before the local metadata lists it, or after that lists it as removed.
     let responds = |node: u64| live.contains(&node) || !ctx.peers.is_silent(node);
-    let hangs =
-        |node: u64| if node == ctx.me { ctx.health.disk_hung_for().is_some() } else { ctx.peers.is_disk_hung(node) };
     // A node that is about to exit, or is repairing its store, responds but does not vote.
-    let is_live = |node: u64| responds(node) && !hangs(node) && ctx.peers.stop_phase(node) != StopPhase::Drained;
+    let is_live =
+        |node: u64| responds(node) && !is_disk_hung(ctx, node) && ctx.peers.stop_phase(node) != StopPhase::Drained;
     let from_replica = |group_id: u64, is_assigned: bool| {
         // A replica that was dropped from its group keeps an outdated list of voters.
         let group = ctx.groups.group(group_id).filter(|group| is_assigned || group.leadership().borrow().is_local)?;

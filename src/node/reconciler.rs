@@ -158,7 +158,15 @@ async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
             && (due.elapsed() < stall::SAMPLE_INTERVAL || ctx.health.disk_hung_for().is_some());
         ctx.health.set_disk_hung_for(hangs.then_some(log.max(store)));
         ctx.groups.set_starved(ctx.clocks.is_starved());
+        if !planted!(SyncTimeIgnored) {
+            ctx.clocks.stall_detector.record_sync_time(ctx.groups.log().usual_sync_time());
+        }
     }
+}
+
+/// Returns whether a member's disk does not complete writes.
+pub(super) fn is_disk_hung(ctx: &ReconcilerContext, node: u64) -> bool {
+    if node == ctx.me { ctx.health.disk_hung_for().is_some() } else { ctx.peers.is_disk_hung(node) }
 }
 
 /// Keeps peer addresses and the set of brokers up to date, wakes resting loops, and logs changes of the meta leader.
@@ -186,7 +194,7 @@ async fn track_members(ctx: Arc<ReconcilerContext>) {
         if ctx.health.is_caught_up() {
             ctx.clocks.set_members(clock_quorum_members(&ctx, &view));
         }
-        let hung = Vec::from_iter(view.present_nodes().filter(|node| ctx.peers.is_disk_hung(*node)));
+        let hung = Vec::from_iter(view.present_nodes().filter(|node| is_disk_hung(&ctx, *node)));
         let current = Some((alive(&ctx, &view), hung, ineligibility(&ctx, &view).is_some()));
         if liveness != current {
             liveness = current;

@@ -192,6 +192,7 @@ fn raft_env(Reachable { config, env, peers, policy, .. }: &Reachable, member: &I
             keep_log_total_bytes: (config.memory.limit as u64 * 8).min(files as u64 / 2 * segment_bytes),
             feature_level_max: policy.supported.max,
             prompt_group: Some(META_GROUP),
+            first_group: Some(META_GROUP),
             ..raft_config
         },
     }

@@ -174,6 +174,13 @@ impl Filter {
         plans
     }
 
+    /// Returns further plans for a list by close time, if the filter has an upper bound on the start time.
+    pub fn plans_by_duration(&self, index_version: u32) -> Vec<Vec<Access>> {
+        let is_by_close = self.order_by.first().is_none_or(|sort| sort.attribute.name == "CloseTime");
+        let (_, latest) = Bounds::of(self.condition.as_ref()).start;
+        if is_by_close && index_version >= 1 { plan::by_duration(latest).collect() } else { Vec::new() }
+    }
+
     /// Returns a plan for the first `ORDER BY` attribute. Every match is in some range under the value that it sorts
     /// by, or in the range of [`Probe::Several`]. The ranges of all open or closed runs stand for the start time in an
     /// order of times, for Running in the order of statuses, and otherwise for no value.

@@ -31,6 +31,9 @@ pub const INDEX_VERSION: u32 = 1;
 /// The most values that a plan skips. Each costs a seek in every slot.
 const EXCLUDED_VALUES_MAX: usize = 16;
 
+/// The durations, in seconds, at which [`by_duration`] divides short runs from long ones.
+const SHORT_RUN_SECONDS: [i64; 4] = [5, 120, 3_600, 86_400];
+
 /// One range of visibility rows to scan.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Access {
@@ -268,6 +271,23 @@ pub(super) fn probes_of(condition: &Condition, name: &str, found: &mut Vec<Probe
         }
         Condition::Test(..) => {}
     }
+}
+
+/// Returns plans for the runs that started until `latest`, which do not read all runs that have closed since.
+///
+/// A run that closed more than `2 * short` after `latest` has either executed for longer than `short`, or began to
+/// execute more than `short` after `latest`, and thus later than it started. Both have rows in an index.
+pub(super) fn by_duration(latest: i64) -> impl Iterator<Item = Vec<Access>> {
+    SHORT_RUN_SECONDS.into_iter().filter_map(move |seconds| {
+        let short = seconds * 1_000_000_000;
+        let from = |name: &str, kind, value| Access::Index { name: name.into(), probe: range(kind, Some(value), None) };
+        Some(vec![
+            Access::Started(None, ALL_TIMES),
+            from("ExecutionDuration", Kind::Int, Value::Int(short)),
+            from("ExecutionTime", Kind::Datetime, Value::Time(latest.checked_add(short)?.into())),
+            Access::Closed((i64::MIN, latest.checked_add(2 * short)?)),
+        ])
+    })
 }
 
 fn by_start(times: Times) -> Vec<Access> {

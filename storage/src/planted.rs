@@ -145,6 +145,10 @@ bugs! {
     ExportNeedsReserve,
     /// A group whose voters have all restarted elects its leader in the next term.
     ColdStartInNextTerm,
+    /// After a restart of all nodes, the first candidate with a majority wins, in each group by itself.
+    ColdGroupsElectApart,
+    /// A slow disk is noticed only if it is busy most of the time.
+    SyncTimeIgnored,
     /// A leader keeps no log for a replica that does not respond.
     AbsentReplicaForgotten,
     /// The log that is kept for an absent replica is limited only by the size of its shard.

@@ -36,8 +36,9 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         | Bug::UnfitBrokerKept
         | Bug::RespondingCountsAsLive
         | Bug::SmallReplicasKept
+        | Bug::SyncTimeIgnored
         | Bug::ExportNeedsReserve => &["lasting", "liveness"],
-        Bug::ColdStartInNextTerm => &["copies"],
+        Bug::ColdStartInNextTerm | Bug::ColdGroupsElectApart => &["copies"],
         Bug::AbsentReplicaForgotten | Bug::KeptLogIgnoresDisk | Bug::LogPurgedDuringSnapshot => &["absence"],
         Bug::RunOwnerUnchecked
         | Bug::StaleMetadataFinal

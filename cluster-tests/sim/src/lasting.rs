@@ -33,7 +33,7 @@ pub enum LastingFault {
     NoInbound,
     /// It can connect to no peer.
     NoOutbound,
-    /// Its large packets are dropped.
+    /// Large packets are dropped, either those that it sends or those that it receives.
     WrongMtu,
     /// No sync of its log completes.
     HungDisk,
@@ -83,7 +83,7 @@ impl LastingFault {
         let peers: Vec<_> = world.nodes().into_iter().filter(|peer| peer.number != node.number).collect();
         let Some(peer) = rng.pick(&peers).cloned() else { return };
         let (network, sync_delay, percent) = (&world.network, rng.millis(50..=3_000), rng.between(30..=90));
-        let is_completely_full = rng.per_mille(400);
+        let (is_completely_full, is_inbound) = (rng.per_mille(400), rng.per_mille(500));
         world.trace.line(&format!("lasting fault {self:?} at {}, with {}", node.number, peer.number));
         world.counters.count(&format!("lasting {self:?}"));
         if matches!(self, Self::NoInbound | Self::NoOutbound) {
@@ -107,6 +107,9 @@ impl LastingFault {
                 }
                 Self::NoInbound => others.for_each(|other| network.drop_dials(&other.host, &node.host)),
                 Self::NoOutbound => others.for_each(|other| network.drop_dials(&node.host, &other.host)),
+                Self::WrongMtu if is_inbound => {
+                    others.for_each(|other| network.drop_large_packets(&other.host, &node.host));
+                }
                 Self::WrongMtu => others.for_each(|other| network.drop_large_packets(&node.host, &other.host)),
                 Self::HungDisk => node.disk.set_sync_delay(Duration::MAX),
                 Self::SlowDisk => node.disk.set_sync_delay(sync_delay),

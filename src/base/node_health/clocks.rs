@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Room;
-use super::stall::{DELAY_MIN, StallDetector};
+use super::stall::{DELAY_MAX, DELAY_MIN, StallDetector};
 
 /// Interval between clock broadcasts, which also serve as liveness heartbeats.
 pub const BROADCAST_INTERVAL: Duration = Duration::from_millis(500);
@@ -64,6 +64,7 @@ struct PeerReading {
     wall: i64,
     declines_leadership: bool,
     late: Duration,
+    is_too_slow: bool,
     room: Room,
 }
 
@@ -128,12 +129,12 @@ impl Clocks {
         if readings.len() == READINGS_MAX {
             readings.pop_front();
         }
-        let ClockReading { wall, declines_leadership, scheduling_delay_us, .. } = reading;
+        let ClockReading { wall, declines_leadership, scheduling_delay_us, is_too_slow, .. } = reading;
         // If the peer's clock jumped back by more than network delay can explain, it was reset. Drop the readings from
         // before the reset.
         readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(READING_TTL));
         let (late, room) = (Duration::from_micros(scheduling_delay_us.into()), reading.room.map_or(Room::AMPLE, Room));
-        readings.push_back(PeerReading { at: Instant::now(), wall, declines_leadership, late, room });
+        readings.push_back(PeerReading { at: Instant::now(), wall, declines_leadership, late, is_too_slow, room });
     }
 
     /// Returns the reading to broadcast.
@@ -141,7 +142,18 @@ impl Clocks {
         // Reading the clock twice a second keeps slow drift from being mistaken for a step.
         self.wall();
         let scheduling_delay_us = u32::try_from(self.stall_detector.peak_delay().as_micros()).unwrap_or(u32::MAX);
-        ClockReading { wall: self.clock.wall(), declines_leadership, scheduling_delay_us, ..ClockReading::default() }
+        let (wall, is_too_slow) = (self.clock.wall(), self.is_too_slow());
+        ClockReading { wall, declines_leadership, scheduling_delay_us, is_too_slow, ..ClockReading::default() }
+    }
+
+    /// Returns whether this node usually waits so long for its CPU or disk that a quorum cannot depend on it.
+    pub fn is_too_slow(&self) -> bool {
+        self.stall_detector.usual_delay() >= DELAY_MAX
+    }
+
+    /// Returns whether the peer said so of itself in its latest reading.
+    pub fn is_peer_too_slow(&self, node_id: u64) -> bool {
+        self.readings.lock().get(&node_id).and_then(VecDeque::back).is_some_and(|reading| reading.is_too_slow)
     }
 
     /// Returns whether this node is, or recently was, starved of CPU or disk time while its peers were not.

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bristlecone_machine::reply::{self, Cause};
 use bristlecone_proto::entity::Rejection;
@@ -15,10 +16,10 @@ use bristlecone_proto::raft::GroupStatus;
 use bristlecone_storage::planted;
 use tokio::sync::watch;
 
+use super::stall::DELAY_MAX;
+
 /// A replica that lacks more entries is far behind. A busy shard commits about this many per second.
 const LAG_ENTRIES_MAX: u64 = 1_000;
-/// With this median delay, a node may not respond within a lease.
-const DELAY_MS_MAX: u64 = 250;
 /// The end of the error for a lost quorum.
 const OPEN_OUTCOME: &str = ". A change that was in progress may still take effect";
 
@@ -192,7 +193,7 @@ pub fn is_far_behind(leader: &GroupStatus, held: u64) -> bool {
 
 /// Returns whether a node's timers or syncs are so late that a quorum cannot depend on it.
 pub fn is_too_slow(status: &NodeStatus) -> bool {
-    status.delay_ms >= DELAY_MS_MAX
+    Duration::from_millis(status.delay_ms) >= DELAY_MAX
 }
 
 /// Returns each set of voters that needs a majority. There are two during a membership change.

@@ -7,6 +7,9 @@
 //! delays every request, whereas a slow follower delays none. If all nodes are late, the cause is load, and leadership
 //! stays where it is. Nodes compare their median delays, so a single long pause, such as a suspended process, has no
 //! effect. Overloaded nodes are late in turns, so each reports its recent peak to the others.
+//!
+//! These samples miss a slow disk that is rarely busy, so the duration of a sync counts towards
+//! [`StallDetector::usual_delay`] too. Even an idle member syncs once a second, for its run history.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,6 +19,8 @@ use tokio::time::Instant;
 
 /// Interval between samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// With this usual delay, a node may not respond within a lease.
+pub const DELAY_MAX: Duration = Duration::from_millis(250);
 /// A write to the state store may wait this long for its buffer, as it does under heavy load, without counting as late.
 pub const STORE_WAIT_MAX: Duration = Duration::from_millis(500);
 /// A disk hangs if a sync of the log takes this long, or a write to the state store, which also waits for compactions.
@@ -55,6 +60,7 @@ struct State {
     medians: VecDeque<Duration>,
     /// The end and the length of the latest cooldown.
     cooldown: Option<(Instant, Duration)>,
+    sync_time: Duration,
 }
 
 impl StallDetector {
@@ -78,6 +84,17 @@ impl StallDetector {
     /// Returns the median of the recent delays, or zero until the window is full.
     pub fn median_delay(&self) -> Duration {
         self.state.lock().medians.back().copied().unwrap_or_default()
+    }
+
+    /// Records how long a sync of the log usually takes.
+    pub fn record_sync_time(&self, time: Duration) {
+        self.state.lock().sync_time = time;
+    }
+
+    /// Returns the median delay, or the duration of a sync if that is longer.
+    pub fn usual_delay(&self) -> Duration {
+        let sync_time = self.state.lock().sync_time;
+        self.median_delay().max(sync_time)
     }
 
     /// Returns the longest recent delay, including that of a sample which is overdue.

@@ -123,6 +123,10 @@ pub fn suspend(migration: &mut Migration, now: UnixNanos) {
     };
     migration.erase_credentials();
     migration.has_paused_schedules = false;
+    // A recovery may have lost copies from before these positions.
+    if let Some(progress) = &mut migration.progress {
+        (progress.import_position, progress.export_position) = (None, None);
+    }
     end_cutover(migration, "the cluster was restored from a backup".into(), now);
     enter(migration, phase, now);
 }

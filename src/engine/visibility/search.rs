@@ -105,6 +105,9 @@ impl Plan {
         let in_order = if list.count_only { None } else { filter.plan_in_order(list.index_version) };
         let plan = |is_in_order| move |accesses| Self { accesses, is_in_order };
         let mut indexed = filter.plans(list.index_version);
+        if !list.count_only {
+            indexed.extend(filter.plans_by_duration(list.index_version));
+        }
         if let Some(in_order) = &in_order {
             // The same ranges cost less in order. Few runs have several values.
             let is_several = |access: &Access| matches!(access, Access::Index { probe: Probe::Several, .. });

@@ -38,8 +38,6 @@ pub(super) struct Session<'a> {
     pub report_due: Notify,
     /// The dirty entities that background passes skip for a while, by encoded id.
     pub deferrals: Mutex<BTreeMap<String, Deferral>>,
-    /// When the last complete listing of closed runs began.
-    pub closed_listed: Mutex<Option<UnixNanos>>,
     assignment: Assignment,
     source: Mutex<Option<Source>>,
     metadata_lock: tokio::sync::Mutex<()>,
@@ -65,7 +63,6 @@ impl<'a> Session<'a> {
             progress: Mutex::new(namespace.migration.as_deref().map(Progress::resume).unwrap_or_default()),
             report_due: Notify::new(),
             deferrals: Mutex::default(),
-            closed_listed: Mutex::default(),
             assignment,
             source: Mutex::default(),
             metadata_lock: tokio::sync::Mutex::default(),

@@ -4,6 +4,9 @@
 //! # Contract
 //! After a sweep, every run that Temporal listed is either copied as of the sweep's start or later, or has a dirty
 //! marker. A sweep retries a step that fails, and marks an entity dirty if it cannot copy it.
+//!
+//! Closed runs are listed in full only once, and afterwards from the beginning of the last listing on. The position is
+//! reported with the progress, so another leader continues there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +15,7 @@ use bristlecone_machine::schedule::{NAMESPACE_DIVISION, WORKFLOW_TYPE};
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportProgress};
-use bristlecone_proto::migration::{Cutover, Migration, finding};
+use bristlecone_proto::migration::{Cutover, ImportPosition, Migration, finding};
 use bristlecone_proto::record::Visibility;
 use bristlecone_query::Filter;
 use bristlecone_storage::runtime::UnixNanos;
@@ -33,6 +36,8 @@ pub(super) const PAUSE_FACTOR: u32 = 4;
 pub(super) const PAUSE_MIN: Duration = Duration::from_secs(3);
 /// How often the record is checked for a request.
 const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The saved time of the last listing advances by minutes, so that an idle migration rarely changes its record.
+const LISTED_STEP_NANOS: i64 = 60_000_000_000;
 const PAGE_SIZE: u32 = 500;
 /// The most runs that a sweep remembers, in about 5 MiB, so that it need not look at them twice.
 const COMPARED_MAX: usize = 200_000;
@@ -114,9 +119,7 @@ impl Session<'_> {
         }
         // In this order, a run that closes meanwhile is in at least one listing.
         self.copy_listed(Listing::Open, compared, expect).await;
-        let since = self.closed_listed.lock().map(|time| timestamp(time.saturating_sub(LAG_NANOS_MAX)));
-        self.copy_listed(since.map_or(Listing::Closed, Listing::ClosedSince), BTreeSet::new(), expect).await;
-        *self.closed_listed.lock() = Some(began);
+        self.copy_closed(began, expect).await;
         // A cutover copies all of them again.
         self.mark_schedules_dirty(Schedules::Unpaired).await;
         self.retry_forever(|| self.check_namespace()).await;
@@ -127,20 +130,52 @@ impl Session<'_> {
         self.progress.lock().counts.is_first_pass_done = true;
     }
 
+    /// Finishes the listing of closed runs that was interrupted, if any, and then makes one that `began` with this sweep.
+    async fn copy_closed(&self, began: UnixNanos, expect: Expect) {
+        let mut position = self.progress.lock().counts.import_position.clone().unwrap_or_default();
+        let mut is_resumed = !position.page_token.is_empty();
+        loop {
+            let listing = closed_listing(&position);
+            let page = || async {
+                match self.listed(listing, position.page_token.clone()).await {
+                    // Temporal may no longer accept an old token.
+                    Err(error) if is_resumed && !error.is_transient() => Ok(None),
+                    page => page.map(Some),
+                }
+            };
+            let Some((runs, next)) = self.retry_forever(page).await else {
+                (position.page_token, is_resumed) = (Bytes::new(), false);
+                continue;
+            };
+            self.copy_page(runs, expect).await;
+            let is_last = next.is_none();
+            position = after_page(&position, began, next);
+            self.progress.lock().counts.import_position = Some(position.clone());
+            if is_last && !std::mem::take(&mut is_resumed) {
+                return;
+            }
+        }
+    }
+
     /// Copies the listed runs that the copy lacks, or has as open although they are closed. Skips those whose run ids
     /// have their hashes in `compared`.
     pub async fn copy_listed(&self, listing: Listing, compared: BTreeSet<u128>, expect: Expect) {
         let mut token = Some(Bytes::new());
         while let Some(position) = token {
-            let (runs, next) = self.retry_forever(|| self.listed(listing, position.clone())).await;
-            let mut by_workflow: BTreeMap<String, Vec<Listed>> = BTreeMap::new();
-            for run in runs.into_iter().filter(|run| !compared.contains(&xxh3_128(run.run_id.as_bytes()))) {
-                by_workflow.entry(run.workflow_id.clone()).or_default().push(run);
-            }
-            let copy = |(id, runs)| self.copy_missing(id, runs, expect);
-            stream::iter(by_workflow).for_each_concurrent(self.concurrency(), copy).await;
+            let (mut runs, next) = self.retry_forever(|| self.listed(listing, position.clone())).await;
+            runs.retain(|run| !compared.contains(&xxh3_128(run.run_id.as_bytes())));
+            self.copy_page(runs, expect).await;
             token = next;
         }
+    }
+
+    async fn copy_page(&self, runs: Vec<Listed>, expect: Expect) {
+        let mut by_workflow: BTreeMap<String, Vec<Listed>> = BTreeMap::new();
+        for run in runs {
+            by_workflow.entry(run.workflow_id.clone()).or_default().push(run);
+        }
+        let copy = |(id, runs)| self.copy_missing(id, runs, expect);
+        stream::iter(by_workflow).for_each_concurrent(self.concurrency(), copy).await;
     }
 
     async fn copy_missing(&self, workflow_id: String, runs: Vec<Listed>, expect: Expect) {
@@ -231,6 +266,22 @@ impl Session<'_> {
     }
 }
 
+fn closed_listing(position: &ImportPosition) -> Listing {
+    match position.listed {
+        0 => Listing::Closed,
+        listed => Listing::ClosedSince(timestamp(listed.saturating_sub(LAG_NANOS_MAX))),
+    }
+}
+
+/// Returns the position after a page of closed runs that was read in a sweep which `began` then.
+fn after_page(position: &ImportPosition, began: UnixNanos, next: Option<Bytes>) -> ImportPosition {
+    let began = if position.page_token.is_empty() { began } else { position.began };
+    match next {
+        Some(page_token) => ImportPosition { listed: position.listed, began, page_token },
+        None => ImportPosition { listed: began - began.rem_euclid(LISTED_STEP_NANOS), ..ImportPosition::default() },
+    }
+}
+
 fn has_request(migration: &Migration) -> bool {
     migration.cutover.as_ref().is_some_and(|request| request.finished.is_none())
         || migration.verification.as_ref().is_some_and(|request| request.finished.is_none())
@@ -245,4 +296,22 @@ fn filter(which: Copies) -> Result<Filter> {
         }
     };
     Filter::parse(&query, &BTreeMap::new()).map_err(|error| Error::Permanent(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_resumed_listing_keeps_its_query_and_the_time_at_which_it_began() {
+        let (first_sweep, later_sweep) = (100 * LISTED_STEP_NANOS + 7, 900 * LISTED_STEP_NANOS);
+        let interrupted = after_page(&ImportPosition::default(), first_sweep, Some("2".into()));
+        let resumed = after_page(&interrupted, later_sweep, Some("3".into()));
+        assert_eq!((closed_listing(&resumed), &resumed.page_token[..]), (Listing::Closed, &b"3"[..]));
+
+        let finished = after_page(&resumed, later_sweep, None);
+        let since = timestamp(100 * LISTED_STEP_NANOS - LAG_NANOS_MAX);
+        assert_eq!((closed_listing(&finished), finished.page_token.len()), (Listing::ClosedSince(since), 0));
+        assert_eq!(after_page(&finished, later_sweep, None).listed, later_sweep);
+    }
 }

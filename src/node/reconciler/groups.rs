@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::membership::{LAG_MAX, Situation, Step, ready_replicas};
 use super::{
     Ineligible, PASS_INTERVAL, Pace, REPORT_TIMEOUT, REST_MAX, RETRY, ReconcilerContext, accepts_leadership, alive,
-    has_room, ineligibility,
+    has_room, ineligibility, is_disk_hung,
 };
 
 /// A leader keeps a group for at least this long, unless it is ineligible. A node that was down may become a group's
@@ -187,7 +187,7 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
     let live = alive(ctx, &view);
     let stays_up = |node: u64| live.contains(&node) && ctx.peers.stop_phase(node) == StopPhase::Running;
     // In an idle group, a replica on a hung disk looks caught up.
-    let works = |node: u64| stays_up(node) && !ctx.peers.is_disk_hung(node);
+    let works = |node: u64| stays_up(node) && !is_disk_hung(ctx, node);
     let ready = ready_replicas(&status, |node| works(node) && group.has_contact_with(node, SILENCE_MAX));
     let shard = view.shard(group.id());
     let (planned_voters, planned_members) = if group.id() == META_GROUP {

@@ -11,7 +11,7 @@ use bristlecone_storage::runtime::{next_tick, tick};
 use bristlecone_storage::vfs::Space;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{ReconcilerContext, broadcast_clock};
+use super::{ReconcilerContext, broadcast_clock, is_disk_hung};
 
 /// The longest and shortest intervals between reports of changes.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -86,7 +86,7 @@ pub(crate) fn has_room(ctx: &ReconcilerContext, node: u64) -> bool {
 /// Returns the room that a quorum of `voters` has. If fewer are live, it is the least room among them.
 fn room_of_quorum(ctx: &ReconcilerContext, voters: &[u64]) -> Room {
     let room = |node: u64| if node == ctx.me { Some(ctx.disk.room()) } else { ctx.clocks.room_of(node) };
-    let room = |node: u64| room(node).filter(|_| !ctx.peers.is_disk_hung(node));
+    let room = |node: u64| room(node).filter(|_| !is_disk_hung(ctx, node));
     let mut rooms: Vec<Room> = voters.iter().copied().filter_map(room).collect();
     rooms.sort_unstable_by(|one, other| other.cmp(one));
     rooms.get(voters.len() / 2).or(rooms.last()).copied().unwrap_or(Room::AMPLE)

@@ -378,6 +378,12 @@ impl Log {
         self.owner.shared.busy_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
+    /// Returns the shortest time that one of the last three batches took to write and sync. If even that is long, the
+    /// disk is slow, and has not just paused once.
+    pub fn usual_sync_time(&self) -> Duration {
+        self.owner.shared.sync_times.lock().iter().copied().min().unwrap_or_default()
+    }
+
     /// Returns the paths of the segment files that are in use.
     pub fn segment_paths(&self) -> Vec<PathBuf> {
         self.owner.shared.state.lock().segments.paths()

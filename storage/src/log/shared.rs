@@ -1,6 +1,7 @@
 //! State and wake-up signals shared by the log's handles, its writer and segment GC.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
@@ -33,6 +34,8 @@ pub(super) struct Shared {
     pub(super) ended: Notify,
     /// When the writer started on its current batch.
     pub(super) busy_since: Mutex<Option<Instant>>,
+    /// How long the last batches took to write and sync, the latest first.
+    pub(super) sync_times: Mutex<[Duration; 3]>,
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +61,7 @@ impl Shared {
             gc_wakeup: Condvar::new(),
             ended: Notify::new(),
             busy_since: Mutex::default(),
+            sync_times: Mutex::default(),
         }
     }
 

@@ -18,6 +18,7 @@ mod garbage;
 mod integrity;
 mod messages;
 mod reclaim;
+mod scrub;
 mod sst;
 #[cfg(test)]
 mod tests;
@@ -33,7 +34,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use metrics::{Histogram, gauge, histogram};
+use metrics::{Histogram, histogram};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::statistics::Ticker;
 use rocksdb::{
@@ -55,6 +56,7 @@ use crate::vfs::{RealVfs, Vfs};
 use integrity::ManifestWatermark;
 use messages::classify;
 use reclaim::Reclaimer;
+use scrub::Position;
 use sst::SstSink;
 use throttle::CompactionThrottle;
 use writer::BufferedWriter;
@@ -465,30 +467,11 @@ impl StateStore for RocksStore {
     }
 
     fn verify(&self) -> Result<()> {
-        self.verify_while(&|| true)
+        self.scrub(scrub::PART_BYTES, Position::Ignored, &|| true)
     }
 
     fn verify_while(&self, is_wanted: &dyn Fn() -> bool) -> Result<()> {
-        self.check_running()?;
-        let Some(directory) = &self.directory else {
-            return self.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(()));
-        };
-        // Files that compaction replaces during the scan must stay readable. Keeping them for a scan of a large store
-        // could fill the disk, so scan in parts and allow deletions between parts.
-        let mut parts = divide_keys(self.usage()?.disk, VERIFY_PART_BYTES);
-        // Vary the first part, so that a node that restarts before each scrub ends still covers all of them in time.
-        let first = usize::try_from(self.db.latest_sequence_number()).unwrap_or(0) % parts.len();
-        parts.rotate_left(first);
-        let (progress, share) = (gauge!("storage_scrub_progress"), 1.0 / parts.len() as f64);
-        for (done, part) in parts.into_iter().take_while(|_| is_wanted()).enumerate() {
-            progress.set(done as f64 * share);
-            self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
-            let verified = verify_files(directory, &part, is_wanted);
-            self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
-            verified.map_err(|error| self.note_corruption(integrity::attribute_error(directory, classify(error))))?;
-        }
-        progress.set(1);
-        Ok(())
+        self.scrub(scrub::PART_BYTES, Position::Saved, is_wanted)
     }
 
     fn corruption(&self) -> Option<&Error> {
@@ -627,42 +610,6 @@ const BULK_READ_BYTES: usize = 1 << 20;
 const CURSOR_SKIPS_MAX: u64 = 64;
 /// The size of the disk that allows one more compaction at a time.
 const DISK_BYTES_PER_COMPACTION: u64 = 20 << 30;
-
-/// Target size of each part of a verification. A part has at least one slot.
-const VERIFY_PART_BYTES: u64 = 64 << 20;
-/// Maximum number of additional open files during a verification. This is RocksDB's minimum, which is enough because
-/// each file is read only once.
-const VERIFY_OPEN_FILES: i32 = 20;
-
-/// Divides all keys of a store of `bytes` into at least one range, of about `part_bytes` each.
-fn divide_keys(bytes: u64, part_bytes: u64) -> Vec<KeyRange> {
-    let count = u16::try_from(bytes / part_bytes + 1).unwrap_or(keys::SLOTS);
-    let slots = keys::SLOTS.div_ceil(count);
-    let KeyRange { mut start, end } = KeyRange::all();
-    let ends = (slots..keys::SLOTS).step_by(slots.into()).map(|slot| keys::slot_range(slot, keys::SLOTS).start);
-    ends.chain([end]).map(|end| KeyRange::new(std::mem::replace(&mut start, end.clone()), end)).collect()
-}
-
-/// Reads the rows in `part` through a separate read-only instance, bypassing all caches of the open store.
-fn verify_files(
-    directory: &Path,
-    part: &KeyRange,
-    is_wanted: &dyn Fn() -> bool,
-) -> std::result::Result<(), rocksdb::Error> {
-    let cache = Cache::new_lru_cache(BULK_READ_BYTES);
-    let db = DB::open_for_read_only(&tuning::bulk(&cache, VERIFY_OPEN_FILES), directory, false)?;
-    let mut reads = ReadOptions::default();
-    reads.set_verify_checksums(true);
-    reads.fill_cache(false);
-    reads.set_readahead_size(BULK_READ_BYTES);
-    reads.set_iterate_lower_bound(&part.start[..]);
-    reads.set_iterate_upper_bound(&part.end[..]);
-    reads.set_total_order_seek(true);
-    let mut rows = db.raw_iterator_opt(reads);
-    rows.seek_to_first();
-    let visit = &mut |_: &[u8], _: &[u8]| if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
-    walk(&mut rows, Direction::Forward, visit)
-}
 
 /// Limits an iterator to `range`. A forward scan of one run or entity uses the prefix bloom filters to skip files
 /// that contain none of its rows.

@@ -260,7 +260,8 @@ pub trait StateStore: Read + Sync + 'static {
     fn verify(&self) -> Result<()>;
 
     /// Like [`StateStore::verify`], but may succeed early once `is_wanted` returns `false`. A scrub can take hours.
-    /// `is_wanted` is called at least for every row that is read from disk, and may block to slow the scrub down.
+    /// `is_wanted` is called at least for every row that is read from disk, and may block to slow the scrub down. The
+    /// next call begins near the row at which this one ended, also after a restart.
     ///
     /// # Errors
     /// As for [`StateStore::verify`].

@@ -39,7 +39,8 @@ use crate::wire::{Service, Wire};
 use crate::world::World;
 use crate::{backups, script, zones};
 
-const NO_CLAIM: &str = "no failure";
+/// What the status says that a cluster without redundancy survives.
+pub const NO_CLAIM: &str = "no failure";
 const QUEUES: u64 = 6;
 const WORKFLOWS: u64 = 12;
 const REBUILD_AFTER: Duration = Duration::from_secs(10);
@@ -48,7 +49,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// A probe that takes longer is counted.
 const DELAY_TARGET: Duration = Duration::from_secs(10);
 /// How long the nodes have to notice a fault before their status must be true.
-const NOTICE_TIME: Duration = Duration::from_secs(12);
+pub const NOTICE_TIME: Duration = Duration::from_secs(12);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Gives one node `fault`, performs all checks and awaits `workload`, and then heals the cluster.

@@ -5,14 +5,17 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_proto::admin::ClusterStatusRequest;
 use tokio::time::sleep;
 
 use super::{TestCluster, internals, until};
 use crate::invariants::lasting;
 use crate::lasting::{LastingFault, fill};
+use crate::nemesis::admin;
 use crate::node::SimNode;
 use crate::options::Options;
 use crate::rng::Rng;
+use crate::tenants::timed;
 
 async fn form(seed: u64, nodes: u64, lasting_fault: Option<LastingFault>) -> anyhow::Result<TestCluster> {
     // As many shards as nodes need no split.
@@ -34,6 +37,25 @@ pub(super) async fn one_fault(seed: u64, nodes: u64, fault: LastingFault) -> any
 pub(super) async fn any_fault(seed: u64) -> anyhow::Result<()> {
     let kinds = LastingFault::ALL.len() as u64;
     one_fault(seed, 3 + seed / kinds % 3, LastingFault::ALL[(seed % kinds) as usize]).await
+}
+
+/// The status of an idle cluster does not count on a slow or hung disk, and counts on it again once it has recovered.
+pub(super) async fn idle_disk(seed: u64) -> anyhow::Result<()> {
+    let cluster = form(seed, 3, None).await?;
+    let nodes = cluster.world.nodes();
+    let claims = async || {
+        let status = admin(&cluster.world, &nodes[0]).cluster_status(timed(ClusterStatusRequest::default())).await;
+        status.ok().map(|status| status.into_inner().survives != lasting::NO_CLAIM)
+    };
+    sleep(Duration::from_secs(10)).await;
+    for delay in [Duration::from_millis(300), Duration::MAX] {
+        nodes[2].disk.set_sync_delay(delay);
+        sleep(lasting::NOTICE_TIME).await;
+        ensure!(claims().await == Some(false), "violated: lasting: the status counts on syncs of {delay:?}");
+        nodes[2].disk.set_sync_delay(Duration::ZERO);
+        until("the claim to return", async || claims().await == Some(true)).await.context("violated: lasting")?;
+    }
+    cluster.check()
 }
 
 /// A node whose disk is full, but which still takes entries, gives up its replicas however small they are.

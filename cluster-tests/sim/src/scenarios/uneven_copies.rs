@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
 use tokio::time::sleep;
 
-use super::{TestCluster, until};
+use super::{TestCluster, internals, splits, until};
 use crate::clients::NAMESPACE;
 use crate::copies::COPY_OFFSET;
 use crate::node::SimNode;
@@ -23,6 +23,46 @@ pub(super) async fn in_every_order(seed: u64) -> anyhow::Result<()> {
         outcome.with_context(|| format!("violated: copies: copy {last} last, after {elections} elections"))?;
     }
     Ok(())
+}
+
+/// The newest copy has a split that the others lack. However soon after them it starts, it wins all groups or none.
+pub(super) async fn across_a_split(seed: u64) -> anyhow::Result<()> {
+    // Each start has another seed, because the order of the elections depends on their random timeouts.
+    for (seed, delay) in (seed..).zip([0, 0, 0, 200, 400, 600, 900, 1_500, 2_000].map(Duration::from_millis)) {
+        let outcome = restore_across_split(TestCluster::new(seed, 1).await?, delay).await;
+        outcome.with_context(|| format!("violated: copies: the newest starts {delay:?} after the others"))?;
+    }
+    Ok(())
+}
+
+async fn restore_across_split(mut cluster: TestCluster, delay: Duration) -> anyhow::Result<()> {
+    let world = &Arc::clone(&cluster.world);
+    let (originals, copy) = (world.nodes(), |node: &SimNode| node.copy(node.number + COPY_OFFSET, world.started_at));
+    write(&cluster, &originals[0], "before", 3).await?;
+    let mut copies = vec![Arc::new(copy(&originals[0])), Arc::new(copy(&originals[1]))];
+    splits::split(&cluster, &splits::widest(&cluster)?).await?;
+    write(&cluster, &originals[2], "only-in-the-newest", 8).await?;
+    sleep(Duration::from_millis(200)).await;
+    copies.push(Arc::new(copy(&originals[2])));
+    backups::destroy_cluster(world).await;
+
+    cluster.supervise();
+    for copy in &copies {
+        world.adopt(copy);
+    }
+    // If it comes too late, it cannot repair its store, and exits.
+    copies[2].corrupted.store(true, Ordering::Relaxed);
+    world.start(&copies[0]);
+    world.start(&copies[1]);
+    sleep(delay).await;
+    world.start(&copies[2]);
+    write(&cluster, &copies[0], "after", 12).await?;
+    let node = internals(&copies[0])?;
+    let (mapped, stored) = (node.meta.view().shards().count(), node.groups.list().len() - 1);
+    ensure!(mapped == stored, "the map has {mapped} shards, and the store has {stored}");
+    ensure!(mapped == 2 || !delay.is_zero(), "the newest copy has lost, although it started with the others");
+    backups::destroy_cluster(world).await;
+    cluster.check()
 }
 
 async fn restore(mut cluster: TestCluster, last: usize, elections: usize) -> anyhow::Result<()> {

@@ -249,3 +249,18 @@ async fn a_sweep_skips_the_tombstones_of_earlier_purges_but_no_run() {
         assert_eq!(sweep(&mut sweeper, uniform(retention, false)).0, expired);
     }
 }
+
+#[test]
+fn a_sweep_reads_no_more_from_a_store_with_ten_times_the_runs() {
+    let [small, large] = [500, 5_000].map(|runs| {
+        let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+        set_runs(&store, (7, NAMESPACE), 0..runs, true);
+        store.flush().unwrap();
+        let (skipped, before) = (Skipped::default(), store.activity().unwrap());
+        let page = Page::new(&store, &(6..9), 21, 0, &skipped).unwrap();
+        assert_eq!(page.read(6..9, &|_| Some(uniform(1, false)), None).unwrap().expired.len(), 20);
+        let after = store.activity().unwrap();
+        [after.read_rows - before.read_rows, after.read_bytes - before.read_bytes]
+    });
+    assert!(large[0] < 2 * small[0] && large[1] < 2 * small[1], "{small:?} rows and bytes became {large:?}");
+}

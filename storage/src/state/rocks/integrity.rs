@@ -28,7 +28,7 @@ pub fn is_store_file(name: &str) -> bool {
     match stem.strip_prefix("MANIFEST-").or_else(|| stem.strip_prefix("OPTIONS-")) {
         Some(number) => is_number(number) && matches!(extension, "" | "dbtmp"),
         None if is_number(stem) => matches!(extension, "sst" | "blob" | "log" | "dbtmp"),
-        None => matches!(name, CURRENT | WATERMARK | "IDENTITY" | "LOCK"),
+        None => matches!(name, CURRENT | WATERMARK | super::scrub::POSITION_FILE | "IDENTITY" | "LOCK"),
     }
 }
 

@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 
-use super::divide_keys;
 use super::garbage::{self, Round, Sizes, Table};
+use super::scrub::divide_keys;
 use super::tuning::{RocksOptions, flush_triggers};
 use crate::state::range::KeyRange;
 use crate::vfs::{RealVfs, Vfs};

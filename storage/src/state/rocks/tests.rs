@@ -690,9 +690,29 @@ fn activity_counts_flushes_level_0_files_and_cache_lookups() {
 }
 
 #[test]
+fn an_interrupted_scrub_continues_after_a_restart() {
+    let (mut subject, mut batch) = (DiskSubject::new(), BatchBuilder::new());
+    for slot in 0..keys::SLOTS {
+        batch.put(&keys::slot_range(slot, keys::SLOTS).start, b"row");
+    }
+    subject.store().write(&[batch.finish().expect("a small batch")]).expect("write succeeds");
+    subject.store().flush().expect("flush succeeds");
+    let mut positions = Vec::new();
+    for _ in 0..3 {
+        let (checks, part_bytes) = (std::cell::Cell::new(0), subject.store().usage().expect("running").disk / 8);
+        let is_wanted = || checks.replace(checks.get() + 1) < 300;
+        subject.rocks().scrub(part_bytes, Position::Saved, &is_wanted).expect("the files are intact");
+        subject.store = None;
+        positions.push(std::fs::read(subject.state().join(scrub::POSITION_FILE)).expect("the position is saved"));
+        subject.open();
+    }
+    assert!(positions.is_sorted_by(|earlier, later| earlier < later), "{positions:?}");
+}
+
+#[test]
 fn the_parts_of_a_scrub_cover_every_key() {
     for (bytes, count) in [(0, 1), (200 << 20, 4), (1 << 40, 1024), (u64::MAX, 1024)] {
-        let parts = divide_keys(bytes, VERIFY_PART_BYTES);
+        let parts = scrub::divide_keys(bytes, scrub::PART_BYTES);
         assert_eq!(parts.len(), count);
         assert!(parts.windows(2).all(|pair| pair[0].end == pair[1].start && !pair[0].is_empty()));
         assert_eq!(KeyRange::new(parts[0].start.clone(), parts[count - 1].end.clone()), KeyRange::all());

@@ -8,8 +8,9 @@ use super::*;
 const RUNS: i64 = 1_600;
 /// When the newest run started, in nanoseconds. One run starts each nanosecond.
 const NOW: i64 = 1_000_000;
+const SECOND: i64 = 1_000_000_000;
 
-static STORES: LazyLock<[RocksStore; 2]> = LazyLock::new(|| [RUNS, 10 * RUNS].map(store_of));
+static STORES: LazyLock<[RocksStore; 2]> = LazyLock::new(|| [RUNS, 10 * RUNS].map(|runs| store_of(runs, run)));
 
 /// Returns the run that started this long ago. The rare values occur equally often in both stores.
 fn run(age: i64, runs: i64) -> Visibility {
@@ -44,7 +45,24 @@ fn run(age: i64, runs: i64) -> Visibility {
     }
 }
 
-fn store_of(runs: i64) -> RocksStore {
+/// Like [`run`], but one starts every ten seconds. A few are open, last for days, or wait for days before they execute.
+fn timed_run(age: i64, runs: i64) -> Visibility {
+    let (start, run) = (-age * 10 * SECOND, run(age, runs));
+    let (delay, lasts) = match age % (runs / 20) {
+        3 => (0, -start / 2),
+        4 => (-start / 2, SECOND),
+        _ => (0, age % 4 * SECOND),
+    };
+    let (execution_time, close) = (Some(timestamp(start + delay)), timestamp(start + delay + lasts));
+    Visibility {
+        start_time: Some(timestamp(start)),
+        execution_time,
+        close_time: run.close_time.and(Some(close)),
+        ..run
+    }
+}
+
+fn store_of(runs: i64, run: fn(i64, i64) -> Visibility) -> RocksStore {
     let store = RocksStore::in_memory(RocksOptions::small()).expect("in memory");
     for first in (0..runs).step_by(400) {
         let mut batch = BatchBuilder::new();
@@ -65,6 +83,30 @@ fn measure(store: &RocksStore, query: &str, after: Bytes, count_only: bool) -> (
     let before = read();
     let page = run_search(store, &filter, &list(&filter, 10, after, count_only));
     (page, [0, 1].map(|at| read()[at] - before[at]))
+}
+
+#[test]
+fn a_list_of_old_runs_does_not_read_the_newer_ones() {
+    let [small, large] = [RUNS, 10 * RUNS].map(|runs| {
+        let store = store_of(runs, timed_run);
+        let query = format!("ExecutionStatus != 'Running' AND StartTime < {}", -runs / 2 * 10 * SECOND);
+        let filter = Filter::parse(&query, &custom()).expect("a valid query");
+        let mut matches: Vec<_> = (0..runs).map(|age| timed_run(age, runs)).filter(|run| filter.matches(run)).collect();
+        matches.sort_by_cached_key(|run| sort_key(&filter, run));
+        let first = list(&filter, 40, Bytes::new(), false);
+        for plan in all_plans(&filter, &first) {
+            let found = run_plan(&store, &filter, &first, plan.as_ref()).rows.into_iter().map(|row| row.visibility);
+            assert!(found.eq(matches.iter().take(40).cloned().map(Some)), "{plan:?}");
+        }
+        let mut search = ShardSearch::new(filter.clone(), first, SLOTS);
+        search.run(&*store.view(), &slice(u64::MAX)).expect("search succeeds");
+        // Trying the plans has a fixed limit, which the small store does not reach.
+        let (plan, _) = search.plan.expect("a plan was chosen");
+        let before = store.activity().expect("running").read_rows;
+        run_plan(&store, &filter, &search.list, Some(&plan));
+        store.activity().expect("running").read_rows - before
+    });
+    assert!(large < 2 * small, "{small} rows became {large}");
 }
 
 /// Everything runs in one test, because the counters belong to the stores.
