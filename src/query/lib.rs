@@ -177,8 +177,8 @@ impl Filter {
     /// Returns further plans for a list by close time, if the filter has an upper bound on the start time.
     pub fn plans_by_duration(&self, index_version: u32) -> Vec<Vec<Access>> {
         let is_by_close = self.order_by.first().is_none_or(|sort| sort.attribute.name == "CloseTime");
-        let (_, latest) = Bounds::of(self.condition.as_ref()).start;
-        if is_by_close && index_version >= 1 { plan::by_duration(latest).collect() } else { Vec::new() }
+        let bounds = Bounds::of(self.condition.as_ref());
+        if is_by_close && index_version >= 1 { plan::by_duration(&bounds).collect() } else { Vec::new() }
     }
 
     /// Returns a plan for the first `ORDER BY` attribute. Every match is in some range under the value that it sorts

@@ -19,7 +19,9 @@ use std::collections::BTreeSet;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 
 use super::attribute::{Attribute, SYSTEM, WAITING_FOR};
-use super::bounds::{ALL_TIMES, CLOSED_STATUSES, OPEN_STATUSES, SET_AT_CLOSE, Times, passing_times, statuses_of};
+use super::bounds::{
+    ALL_TIMES, Bounds, CLOSED_STATUSES, OPEN_STATUSES, SET_AT_CLOSE, Times, passing_times, statuses_of,
+};
 use super::resolve::{Check, Condition, Order};
 use super::value::Value;
 
@@ -273,16 +275,19 @@ pub(super) fn probes_of(condition: &Condition, name: &str, found: &mut Vec<Probe
     }
 }
 
-/// Returns plans for the runs that started until `latest`, which do not read all runs that have closed since.
+/// Returns plans for the runs that started by the latest time in `bounds`, which do not read all runs that have closed since.
 ///
-/// A run that closed more than `2 * short` after `latest` has either executed for longer than `short`, or began to
-/// execute more than `short` after `latest`, and thus later than it started. Both have rows in an index.
-pub(super) fn by_duration(latest: i64) -> impl Iterator<Item = Vec<Access>> {
+/// A run that closed more than `2 * short` after that time has either executed for longer than `short`, or began to
+/// execute more than `short` after that time, and thus later than it started. Both have rows in an index.
+pub(super) fn by_duration(bounds: &Bounds) -> impl Iterator<Item = Vec<Access>> {
+    let (_, latest) = bounds.start;
+    // The range of Running has the paused runs too.
+    let open = if bounds.allows(&[Status::Running]) { Status::Running } else { Status::Paused };
     SHORT_RUN_SECONDS.into_iter().filter_map(move |seconds| {
         let short = seconds * 1_000_000_000;
         let from = |name: &str, kind, value| Access::Index { name: name.into(), probe: range(kind, Some(value), None) };
         Some(vec![
-            Access::Started(None, ALL_TIMES),
+            of_status(open),
             from("ExecutionDuration", Kind::Int, Value::Int(short)),
             from("ExecutionTime", Kind::Datetime, Value::Time(latest.checked_add(short)?.into())),
             Access::Closed((i64::MIN, latest.checked_add(2 * short)?)),

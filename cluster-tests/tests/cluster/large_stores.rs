@@ -1,6 +1,7 @@
 //! Calls and periodic jobs read no more from a large store than from a small one.
 //!
-//! Searches read something from every slot that has runs. Their tests, in the engine, use stores with few slots.
+//! Searches and retention sweeps read something from every slot that has runs. Their tests, in the engine, use stores
+//! with few slots.
 
 use std::time::Duration;
 
