@@ -167,8 +167,11 @@ fn link_fault(ctx: &ReconcilerContext, node: u64) -> Option<String> {
     if ctx.peers.cannot_dial(node) {
         return Some(format!("it cannot connect to node {node}"));
     }
-    let address = &ctx.control.node().internal_address;
-    (!is_reached_by(ctx, node)).then(|| format!("node {node} does not reach it at {address}"))
+    (!is_reached_by(ctx, node)).then(|| not_reached_by(ctx, node))
+}
+
+fn not_reached_by(ctx: &ReconcilerContext, node: u64) -> String {
+    format!("node {node} does not reach it at {}", ctx.control.node().internal_address)
 }
 
 /// Unlike a response, a clock reading arrives on a connection that the peer has dialled.
@@ -187,11 +190,14 @@ fn one_way_link(ctx: &ReconcilerContext, reports: &Responses<StatusReply>) -> Op
     let works =
         |node| !ctx.clocks.declines_leadership(node) || (ctx.peers.cannot_dial(node) && is_dialled_by_others(node));
     let mut ready = reports.by_node.iter().filter(|(_, report)| report.node.as_ref().is_some_and(|peer| peer.ready));
-    let relayed = |node: u64| {
+    let relayed = |node: u64, report: &StatusReply| {
         let is_direct = node == ctx.me || ctx.peers.is_linked(node) || planted!(ReadyWhileUnreachable);
-        (!is_direct).then(|| format!("it has no direct link with node {node}"))
+        (!is_direct).then(|| match report.node.as_ref().is_some_and(|peer| peer.relays.contains_key(&ctx.me)) {
+            true => not_reached_by(ctx, node),
+            false => format!("it has no direct link with node {node}"),
+        })
     };
-    ready.find_map(|(node, _)| link_fault(ctx, *node).or_else(|| relayed(*node))).or_else(|| {
+    ready.find_map(|(node, report)| link_fault(ctx, *node).or_else(|| relayed(*node, report))).or_else(|| {
         let node = reports.silent.keys().find(|node| is_reached_by(ctx, **node) && works(**node))?;
         Some(format!("it gets no response from node {node}, which is running"))
     })

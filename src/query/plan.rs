@@ -275,7 +275,7 @@ pub(super) fn probes_of(condition: &Condition, name: &str, found: &mut Vec<Probe
     }
 }
 
-/// Returns plans for the runs that started by the latest time in `bounds`, which do not read all runs that have closed since.
+/// Returns plans that skip most runs which closed after the latest start time in `bounds`.
 ///
 /// A run that closed more than `2 * short` after that time has either executed for longer than `short`, or began to
 /// execute more than `short` after that time, and thus later than it started. Both have rows in an index.

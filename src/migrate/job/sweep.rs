@@ -130,7 +130,7 @@ impl Session<'_> {
         self.progress.lock().counts.is_first_pass_done = true;
     }
 
-    /// Finishes the listing of closed runs that was interrupted, if any, and then makes one that `began` with this sweep.
+    /// Finishes the listing of closed runs that was interrupted, if any, and then makes one for this sweep.
     async fn copy_closed(&self, began: UnixNanos, expect: Expect) {
         let mut position = self.progress.lock().counts.import_position.clone().unwrap_or_default();
         let mut is_resumed = !position.page_token.is_empty();
