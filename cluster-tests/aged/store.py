@@ -66,6 +66,8 @@ class AgedCluster(Cluster):
 
     def set_retention(self, seconds):
         self.rpc("UpdateNamespace", namespace="default", config={"workflowExecutionRetentionTtl": f"{seconds:.0f}s"})
+        outcomes = "completed", "failed", "timed-out", "canceled", "terminated", "continued-as-new"
+        self.rpc("ConfirmRetention", namespace="default", periods=dict.fromkeys(outcomes, str(round(seconds) * 10**9)))
 
     def metric(self, name, n=1):
         """Returns the sum of a metric's series."""

@@ -16,6 +16,7 @@ from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import expect, sync_playwright
 
 from harness import ROOT, TIMEOUT, BlockingClient, Cluster, eventually
+from harness.cluster import SETTINGS
 from visitor import ConsoleServer
 
 ASSETS = ROOT / "src" / "api" / "console" / "assets"
@@ -34,7 +35,8 @@ def pytest_collection_modifyitems(items):
 @pytest.fixture(scope="session")
 def cluster():
     """A `harness.Cluster`."""
-    with Cluster() as cluster:
+    settings = ",".join([*SETTINGS, "frontend.enableCancelWorkerPollsOnShutdown=true"])
+    with Cluster(flags={"set": settings}) as cluster:
         yield cluster
 
 

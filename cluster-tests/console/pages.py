@@ -96,3 +96,14 @@ def refused(page, name, reason):
     """Submits the open dialog, which must stay open and give the reason."""
     button(page.get_by_role("dialog"), name).click()
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text(reason)
+
+
+def assert_fits_a_phone(page, screenshot, name):
+    """Checks the page at a width of 390 pixels, and takes screenshots at both widths."""
+    size = page.viewport_size
+    screenshot(name, page)
+    page.set_viewport_size({"width": 390, "height": 844})
+    screenshot(f"{name}-phone", page)
+    assert_fits(page)
+    assert page.locator(".switcher .truncate").evaluate("(name) => name.scrollWidth <= name.clientWidth")
+    page.set_viewport_size(size)

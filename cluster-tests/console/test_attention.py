@@ -119,7 +119,7 @@ def group(page, text):
 def confirm(page, action, affected, **fields):
     """Checks the count in the open dialog, and submits it."""
     dialog = page.get_by_role("dialog", name=action)
-    expect(dialog).to_contain_text(f"This affects {affected}.")
+    expect(dialog).to_contain_text(f"This affects {affected} in namespace ")
     for label, value in (fields | {"Reason": "a test"}).items():
         dialog.get_by_label(label).fill(value)
     submit(page, action)
@@ -380,22 +380,6 @@ def test_paused_and_standalone_activities_have_groups(cluster, client, page):
     wait_for_count(cluster, namespace, "ExecutionStatus = 'Completed'", 2)
     refresh(page)
     expect(page.get_by_text("Nothing needs attention")).to_be_visible()
-
-
-def test_a_version_without_workers_has_a_group_without_the_runs_of_other_versions(cluster, page):
-    namespace = cluster.create_namespace("versions")
-    start_workflow(cluster, namespace, "unpinned")
-    # The list of queues is replaced, because it takes 90 s to forget a worker.
-    load = {"backlogCount": "1", "oldestTaskTime": "2020-01-01T00:00:00Z"}
-    queue = {"name": "orders", "kind": "TASK_KIND_WORKFLOW", "state": "STATE_NO_WORKER", "total": load | {"pollers": 1}}
-    for versions, text in (
-        ({"shop:1": load, "": {"pollers": 1}}, "Nothing needs attention"),
-        ({"shop:1": {"pollers": 1}, "": load}, "No worker of the unversioned code"),
-    ):
-        listed = {"queues": [queue | {"versions": versions}]}
-        page.route("**/ListTaskQueues", lambda route, _, listed=listed: route.fulfill(json=listed))
-        page.goto(f"/namespaces/{namespace}/attention")
-        expect(page.get_by_text(text)).to_be_visible()
 
 
 def test_a_queue_whose_workers_are_too_busy_to_poll_has_no_group(cluster, page):

@@ -196,7 +196,7 @@ def test_encoded_failures_of_a_stuck_run_and_of_a_query_are_decoded(open_page, d
     work(3).start()
     page = open_page(url=server.url)
     page.goto("/namespaces/default/attention")
-    expect(page.locator(".example")).to_have_text("stuck: out of stock")
+    expect(page.locator(".example")).to_have_text("1× out of stock stuck")
     run = page.locator(".example a").get_attribute("href")
     work(None).start()
     expect(page.locator(".example")).to_have_count(0)

@@ -18,7 +18,7 @@ def test_a_schedule_is_created_and_an_edit_keeps_the_rest(cluster, page, screens
     workflow = {"Workflow type": "Report", "Task queue": "reports", "Workflow ID": "report", "Input": '"pdf"\n2'}
     fill(page, {"Schedule ID": "report", "Cron strings": "61 * * * *", "Create it paused": True} | workflow)
     refused(page, "Create", re.compile("minute", re.IGNORECASE))
-    rules = {"Cron strings": "*/15 9-17 * * MON-FRI", "Time zone of the cron strings": "Asia/Tokyo"}
+    rules = {"Cron strings": "*/15 9-17 * * MON-FRI", "Time zone": "Asia/Tokyo"}
     fill(page, rules | {"Intervals": "2d/1h", "Runs left": "5", "Until (UTC)": "2099-01-01T00:00"})
     screenshot("schedule-create")
     submit(page, "Create")

@@ -27,8 +27,6 @@ CASES = {
         ("[m.decodePayload({metadata: {encoding: btoa('json/plain')}, data: '/w=='}).kind]", "binary"),
     ],
     "lib/filter.js": [
-        ("""[m.narrow("A = 'order by' # x\\nOR B = 1;", 'C')]""", "(A = 'order by'  \nOR B = 1) AND C"),
-        ("[m.narrow('order by A', 'C')]", "C order by A"),
         ("""m.completions('A = "ord', new Map([['A', 'Keyword']]))""", ""),
         ("m.completions('(my', new Map([['my-key', 'Int']])).map((option) => option.label)", "`my-key`"),
     ],

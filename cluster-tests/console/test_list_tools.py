@@ -73,7 +73,7 @@ def test_workers_are_listed_with_their_sdk_and_slots(cluster, client, page, scre
     namespace, queue = cluster.create_namespace("fleet"), unique("mail")
     page.goto(f"/namespaces/{namespace}/workflows")
     go_to(page, "Workers")
-    expect(page.get_by_text("No worker has sent a heartbeat")).to_be_visible()
+    expect(page.get_by_text("No worker’s heartbeat is known")).to_be_visible()
     start_worker(client, queue, namespace=namespace, identity="mailer@host-1", max_concurrent_activities=77)
     search(page, f'TaskQueue = "{queue}"')
     expect(rows(page)).to_have_text([re.compile(f"Runningmailer@host-1{queue}.*temporal-python")])

@@ -77,6 +77,51 @@ def test_an_admin_changes_the_retention_of_outcomes(cluster, page, reader_page, 
     expect(rows(page)).to_contain_text(["7dCompleted: 36hFailed: 90d"])
 
 
+def test_a_shorter_retention_is_shown_first_and_can_be_undone(cluster, page, screenshot):
+    namespace = cluster.create_namespace("shortened")
+    start = {"workflowId": "order-1", "workflowType": {"name": "Order"}, "taskQueue": {"name": "none"}}
+    cluster.rpc("StartWorkflowExecution", namespace=namespace, requestId="1", **start)
+    cluster.rpc("TerminateWorkflowExecution", namespace=namespace, workflowExecution={"workflowId": "order-1"})
+    question = page.get_by_role("dialog", name="Shorten the retention?")
+
+    def state():
+        config = cluster.rpc("DescribeNamespace", namespace=namespace)["config"]
+        is_pending = "pending" in cluster.rpc("PreviewRetention", namespace=namespace)
+        return config["workflowExecutionRetentionTtl"], is_pending
+
+    def shorten_through_the_api():
+        cluster.rpc("UpdateNamespace", namespace=namespace, config={"workflowExecutionRetentionTtl": "3600s"})
+        page.reload()
+        expect(page.get_by_role("main")).to_contain_text("from 90m to 1h. Nothing more is deleted until")
+
+    page.goto(f"/namespaces/{namespace}")
+    for answer, result in ("Cancel", "86400s"), ("Shorten the retention", "5400s"):
+        button(page, "Change retention").click()
+        page.get_by_role("dialog").get_by_label("Default").fill("90m")
+        button(page, "Save").click()
+        expect(question).to_contain_text(re.compile(f"{namespace}.*from 1d to 90m.*affected1.*at once0.*order-1"))
+        screenshot("retention-question")
+        button(question, answer).click()
+        expect(page.get_by_role("dialog")).to_have_count(0)
+        assert state() == (result, False)
+
+    shorten_through_the_api()
+    screenshot("retention-pending")
+    button(page, "Undo").click()
+    expect(button(page, "Undo")).to_have_count(0)
+    assert state() == ("5400s", False)
+
+    page.set_viewport_size({"width": 390, "height": 800})
+    shorten_through_the_api()
+    assert_fits(page)
+    screenshot("retention-pending-phone")
+    button(page, "Review and apply now").click()
+    expect(question).to_contain_text("order-1")
+    screenshot("retention-question-phone")
+    submit(page, "Shorten the retention")
+    assert state() == ("3600s", False)
+
+
 def test_a_schedule_is_changed_only_with_the_role_and_after_a_confirmation(cluster, page, reader_page, screenshot):
     name = unique("report/../daily")
     spec = {"cronString": ["30 9 * * MON-FRI"], "interval": [{"interval": "8640000s"}], "timezoneName": "Asia/Tokyo"}

@@ -78,14 +78,14 @@ def test_a_standalone_activity_is_paused_and_moved(page, cluster, queue, screens
     expect(region(page, "Result")).to_contain_text("back")
 
 
-@pytest.mark.long
-def test_a_paused_run_is_unpaused(open_page, dev_server):
+def test_a_run_is_paused_and_unpaused(open_page, dev_server):
     server = dev_server("--dynamic-config-value=frontend.WorkflowPauseEnabled=true")
     start_workflow(server.visitor(), "default", "held")
-    pause = {"namespace": "default", "workflowId": "held", "requestId": "1"}
-    assert server.visitor().rpc("PauseWorkflowExecution", **pause).status == 200
     page = open_page(url=server.url)
     page.goto("/namespaces/default/workflows/held")
+    button(page, "Pause run").click()
+    submit(page, "Pause")
+    expect(page.locator(".page-name .badge")).to_have_text("Paused")
     button(page, "Unpause").click()
     submit(page, "Unpause")
     expect(page.locator(".page-name .badge")).to_have_text("Running")
@@ -100,6 +100,10 @@ def test_pages_say_what_is_turned_off_or_soft_deleted(open_page, dev_server):
     page.goto("/namespaces/default/attention")
     button(page, "Terminate").click()
     expect(page.get_by_role("dialog")).to_contain_text("turn on frontend.enableBatchOperationsForStandaloneActivities")
+    start_workflow(visitor, "default", "order")
+    page.goto("/namespaces/default/workflows/order")
+    button(page, "Pause run").click()
+    expect(page.get_by_role("dialog")).to_contain_text("turn on frontend.WorkflowPauseEnabled")
     assert visitor.rpc("SoftDeleteNamespace", namespace="default").status == 200
     for path in "", "/workflows", "/attention", "/task-queues", "/workflow-limits":
         page.goto(f"/namespaces/default{path}")

@@ -91,7 +91,6 @@ def test_filters_counts_and_pages_are_in_the_url(cluster, page, screenshot):
     expect(field).to_have_attribute("aria-invalid", "true")
     screenshot("workflows-error")
     search(page, "order-10")
-    page.get_by_role("link", name="Search for ids that start with").click()
     expect(rows(page)).to_have_count(2)
 
     field.fill("cust")

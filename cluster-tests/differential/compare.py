@@ -23,6 +23,8 @@ PLAIN_UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 # A request id that a server derives from a run id counts as one UUID.
 UUID = re.compile(rf"{PLAIN_UUID}(?::\d+:\d+|:{PLAIN_UUID})?")
 TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
+# Bristlecone adds this to Temporal's message for a limit.
+SETTING = re.compile(r" \(setting: [\w.]+\)")
 # Fields whose values depend on timing or on the server's encoding.
 OPAQUE = re.compile(
     r"(task|page|conflict|poll|callback)[-_]?token|task_?id|execution_duration|size_?bytes|transition_count"
@@ -144,7 +146,7 @@ def paired_fields(ours, theirs):
 
 def are_equal(ours, theirs, our_ids, their_ids):
     """Compares two values. Two UUIDs are equal if they have only ever occurred in the same places."""
-    if ours is None or theirs is None or UUID.sub("", ours) != UUID.sub("", theirs):
+    if ours is None or theirs is None or UUID.sub("", SETTING.sub("", ours)) != UUID.sub("", theirs):
         return False
     pairs = zip_longest(UUID.findall(ours), UUID.findall(theirs))
     return all((our_ids.setdefault(a, b), their_ids.setdefault(b, a)) == (b, a) for a, b in pairs)

@@ -9,7 +9,7 @@ import pytest
 from temporalio.client import ScheduleState
 
 from harness import PROGRAM, TIMEOUT, eventually, until
-from proxy import proxy
+from harness.proxy import proxy
 from servers import Bristlecone
 from test_lifecycle import PATIENT, Migration, begin, every_second
 
@@ -80,7 +80,7 @@ async def test_a_backup_from_before_the_cutover_does_not_return_to_temporal(star
 
         if is_clone:
             assert "clone" in await migrate.start(*KEY, "--after-restore", via=secured, succeeds=False)
-            await migrate("abort", "--stop-forwarding")
+            await migrate("abort", "--stop-forwarding", "--yes")
             assert "not found" in restored.signal(namespace, "refused", succeeds=False)
         else:
             await migrate.start(*KEY, "--after-restore", "--wait", via=secured)

@@ -27,6 +27,7 @@ from temporalio.worker import Replayer
 
 from calls import OPTIONAL_FEATURES, Calls, child, command, finish
 from harness import NODES, WORKFLOW_OPTIONS, unique, until
+from harness.proxy import proxy
 from orders import (
     QUEUE,
     SLOW_QUEUE,
@@ -42,7 +43,6 @@ from orders import (
     resting_order,
     worker,
 )
-from proxy import proxy
 from servers import DEFAULT_SETTINGS, temporal_server
 from test_lifecycle import ran_every_second_once
 from test_variety import has_event, parent_of, reset
@@ -264,7 +264,7 @@ async def test_a_failed_export_leaves_the_namespace_here(cluster, temporal):
         await order.signal(Order.ship)
         result = await (await temporal.connect(name)).get_workflow_handle("order").result()
     assert result == ["early", "late", "packed", "first", "second"]
-    cluster.migrate("abort", name, "--stop-forwarding")
+    cluster.migrate("abort", name, "--stop-forwarding", "--yes")
     cluster.temporal("operator", "namespace", "describe", "-n", name, succeeds=False)
 
 

@@ -25,7 +25,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
 from harness import TIMEOUT, WORKFLOW_OPTIONS, unique, until
-from proxy import proxy
+from harness.proxy import proxy
 
 QUEUE = "lifecycle"
 PATIENT = "--max-pause=60s", "--quiet-for=0s"
@@ -226,7 +226,7 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
     assert len((await source.get_workflow_handle("open").fetch_history()).events) == 3
     assert (await migrate.start("--wait"))["runs_copied"] > 0
     await migrate("abort")
-    await migrate("abort", "--stop-forwarding")
+    await migrate("abort", "--stop-forwarding", "--yes")
     with pytest.raises(RPCError) as error:
         await client.get_workflow_handle("open").signal("add", "refused")
     assert error.value.status == RPCStatusCode.NOT_FOUND
@@ -297,7 +297,6 @@ async def test_settings_that_no_listing_shows_are_taken_over(cluster, temporal, 
     assert (await service.describe_task_queue(request)).config.queue_rate_limit.rate_limit.requests_per_second == 7
 
 
-@pytest.mark.long
 async def test_a_copy_that_differs_is_reported_and_made_again(cluster, temporal, namespace, migrate):
     await (await begin(await temporal.connect(namespace), "order")).signal("add", "original")
     await migrate.listed(1)

@@ -20,7 +20,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
 from harness import TIMEOUT, WORKFLOW_OPTIONS, until
-from proxy import proxy
+from harness.proxy import proxy
 from servers import Balancer
 
 HOUR = timedelta(hours=1)
@@ -146,7 +146,7 @@ async def test_calls_of_every_transport_are_forwarded_and_waits_outlast_a_broken
         await migrate(cluster, "abort", namespace)
         await large.terminate()
         assert (await direct.get_workflow_handle("large").describe()).status == WorkflowExecutionStatus.TERMINATED
-        await migrate(cluster, "abort", namespace, "--stop-forwarding")
+        await migrate(cluster, "abort", namespace, "--stop-forwarding", "--yes")
 
 
 async def test_forwarded_calls_pass_this_clusters_checks_first(cluster, temporal, namespace):

@@ -12,7 +12,7 @@ from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
 
 from calls import FAILURE, HOUR, Calls, activity, attributes, child, fail, finish, nested, payloads
 from harness import PROGRAM, TIMEOUT, unique, until
-from proxy import proxy
+from harness.proxy import proxy
 
 
 def plan(namespace, address, *flags, code=0):

@@ -40,6 +40,7 @@ LEADER, LEADER_CHANGES = 'raft_has_leader{group="2"}', 'raft_leader_changes{grou
 LAG = 'raft_replica_lag_entries{group="2",peer="3"}'
 RELAYED = 'peer_relayed{peer="3",peer_name="n3"}'
 BACKLOG_AGE = 'approximate_backlog_age_seconds{namespace="orders",taskqueue="q"}'
+STUCK = 'workflow_stuck{namespace="orders"}'
 AUDIT_LOSSES = 'audit_records_dropped{kind="administrative"}'
 PEER_EXPIRY, STARTED = "peer_certificate_expiry_timestamp_seconds", "process_start_time_seconds"
 
@@ -144,6 +145,7 @@ FIRING = {
     "no-leader": ("NoLeader", cluster({LEADER: 0})),
     "cannot-commit": ("ShardCannotCommit", cluster(first={"shards_unable_to_commit": 1})),
     "errors": ("ErrorRateHigh", cluster({REQUESTS: per_minute(600), ERRORS: per_minute(60)})),
+    "retention-shortened": ("RetentionShortened", cluster({'retention_grace_seconds{namespace="shop"}': 3600})),
     "held": ("Held", cluster({"cluster_held": 1})),
     "cut-off": ("NodeCutOff", cluster(first={"cluster_quorum_lost": 1, peer(2): 0, peer(3): 0, LEADER: 0})),
     "relayed": ("LinkDown", cluster(first={RELAYED: 1})),
@@ -187,6 +189,15 @@ FIRING = {
     "bad-node-file": ("FileRejected", cluster(first={"restart_blocked": 1})),
     "bad-certificate-file": ("FileRejected", cluster(first={'file_reload_failing{files="tls_certificate"}': 1})),
     "bad-configuration": ("FileRejected", cluster(first={"dynamic_config_rejected": 1})),
+    "node-ca": ("CertificateExpiring", cluster(first={"peer_certificate_expiring": 1})),
+    "key-expiring": ("ApiKeyExpiring", cluster({"api_keys_expiring": 2, "api_keys_expired": 0})),
+    "key-expired": ("ApiKeyExpiring", cluster({"api_keys_expiring": 0, "api_keys_expired": 1})),
+    "first-stuck": ("WorkflowsStuck", cluster(first={STUCK: between(0, 40, None, 1)})),
+    "more-stuck": ("WorkflowsStuck", cluster(first={STUCK: between(0, 40, 1, 2)})),
+    "stuck-long-ago": ("", cluster(first={STUCK: 1})),
+    "polls-rejected": ("WorkerPollsRejected", cluster(first={"worker_deployment_polls_rejected": per_minute(6)})),
+    "audit-failing": ("AuditLogFailing", cluster(first={'audit_calls_refused{reason="write_failed"}': per_minute(1)})),
+    "audit-small": ("AuditLogTooSmall", cluster(first={"audit_files_deleted_early": between(0, 20, 0, 1)})),
     "audit": ("AuditRecordsLost", cluster(first={AUDIT_LOSSES: between(0, 20, 0, 1)})),
 }
 

@@ -21,8 +21,10 @@ use crate::cluster::RECOVERY_TIMEOUT;
 use crate::{Cluster, needs, until};
 
 /// Dynamic settings with which a closed run is archived and, with a retention of one second, purged within seconds.
-pub const FAST_SETTINGS: [&str; 3] = [
+pub const FAST_SETTINGS: [&str; 5] = [
     "system.namespaceMinRetentionLocal=1s",
+    "bristlecone.retentionGracePeriod=0s",
+    "bristlecone.resumeGracePeriod=1s",
     "history.retentionTimerJitterDuration=250ms",
     "history.archivalProcessorArchiveDelay=100ms",
 ];

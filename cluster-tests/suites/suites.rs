@@ -83,6 +83,16 @@ mod security {
     }
 }
 
+/// grace periods and confirmations: shortened retentions, resumes, restores and changes to backups
+mod safeguards {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(python_sdk))]
+    fn ci() {
+        run(&mut pytest("safeguards", "programs/test_safeguards.py", "ci"));
+    }
+}
+
 /// the commands of scripts/cluster, and the README's failover demo
 mod readme {
     use super::*;
@@ -146,6 +156,21 @@ mod migration {
     )]
     fn newer_temporal() {
         run(with_newer_temporal(&mut pytest("migration", "migration", "ci,long")));
+    }
+}
+
+/// crosses every way to change a run with every rule, and every state of a namespace
+mod rules {
+    use super::*;
+
+    #[tier(ci, in_memory, slow, needs(python_packages, temporal_cli))]
+    fn ci() {
+        run(&mut pytest("rules", "rules", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(python_packages, temporal_cli))]
+    fn long() {
+        run(&mut pytest("rules", "rules", "long"));
     }
 }
 

@@ -111,6 +111,13 @@ impl crate::record::Namespace {
     }
 }
 
+impl crate::record::Head {
+    /// Returns whether any of the run's events may come from an import, and so from outside this cluster's checks.
+    pub fn has_imported_events(&self) -> bool {
+        self.import_id != 0 || self.is_reset_of_import
+    }
+}
+
 impl crate::node::scan_runs::Cursor {
     /// Moves past the next run of the cursor's slot.
     pub fn advance(&mut self, time: i64, run_id: String) {

@@ -395,7 +395,10 @@ Examples:
   bristlecone retention set -n shop --default 7d completed=1d failed=90d
 
   bristlecone retention describe -n shop
-  bristlecone retention unset -n shop completed";
+  bristlecone retention unset -n shop completed
+
+  # Take back a retention that was shortened with Temporal's tools
+  bristlecone retention undo -n shop";
 
 pub(super) const DOCTOR: &str = "\
 Examples:

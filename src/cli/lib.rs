@@ -20,6 +20,7 @@ mod cert;
 mod cluster;
 mod completion;
 mod config;
+mod confirm;
 mod connection;
 mod debug;
 mod doctor;

@@ -4,32 +4,54 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use bristlecone_backup::format_time;
 use bristlecone_base::tls::client::ApiChannel;
-use bristlecone_machine::retention::{self, KEY_PREFIX, OUTCOMES};
-use bristlecone_machine::time::duration_nanos;
+use bristlecone_machine::retention::{self, KEY_PREFIX, OUTCOMES, format_period};
+use bristlecone_machine::time::{duration_nanos, nanos};
+use bristlecone_proto::admin::{PendingRetention, PreviewRetentionRequest, PreviewRetentionResponse, RetentionLoss};
 use bristlecone_proto::grpc::WorkflowServiceClient;
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceConfig, NamespaceInfo, UpdateNamespaceInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, UpdateNamespaceRequest};
 use clap::builder::PossibleValuesParser;
 use clap::{ArgGroup, Subcommand};
 use serde_json::{Map, json};
 
-use crate::cluster::client::{REQUEST_TIMEOUT, retry, rpc_error};
+use crate::cluster::client::{REQUEST_TIMEOUT, call_with_retries, retry, rpc_error, with_deadline};
 use crate::cluster::{Output, table};
-use crate::output::{print_json, print_line};
+use crate::confirm::Confirmation;
+use crate::output::{print_json, print_line, quoted};
 use crate::task_queue::Scope;
 use crate::{Outcome, duration};
 
+/// Includes the server's searches for the runs that a change deletes.
+const PREVIEW_TIMEOUT: Duration = Duration::from_secs(30);
+
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show the retention of each outcome.
+    /// Show the retention of each outcome, and the changes that are in their grace period.
     Describe(Scope),
     /// Set the retention of the named outcomes. Requires the namespace's admin role.
     ///
-    /// The change also applies to runs that are already closed, so a shorter retention deletes runs permanently.
+    /// The change also applies to runs that are already closed. If it shortens the retention of any, the command shows
+    /// them, and asks first. A confirmed change has no grace period.
     Set(SetArgs),
     /// Reset outcomes to the namespace's default retention. Requires the namespace's admin role.
     Unset(UnsetArgs),
+    /// Take back the changes that are in their grace period. Requires the namespace's admin role.
+    Undo(Scope),
+    /// Show what the changes in their grace period will delete, and ask whether to end it now. Requires the
+    /// namespace's admin role.
+    Confirm(ChangeArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct ChangeArgs {
+    /// Do not ask before shortening the retention of closed runs. Required for that without a terminal.
+    #[arg(long, short, alias = "force")]
+    yes: bool,
+    #[command(flatten)]
+    scope: Scope,
 }
 
 #[derive(Debug, clap::Args)]
@@ -43,7 +65,7 @@ pub(super) struct SetArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, group = "retentions")]
     default: Option<Duration>,
     #[command(flatten)]
-    scope: Scope,
+    change: ChangeArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -52,21 +74,33 @@ pub(super) struct UnsetArgs {
     #[arg(value_name = "OUTCOME", required = true, value_parser = PossibleValuesParser::new(OUTCOMES.map(|it| it.1)))]
     outcomes: Vec<String>,
     #[command(flatten)]
-    scope: Scope,
+    change: ChangeArgs,
 }
 
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
-        match command {
-            Command::Describe(scope) => describe(&scope).await,
-            Command::Set(SetArgs { outcomes, default, scope }) => {
-                update(&scope, outcomes.into_iter().collect(), default).await
+        let scope = match command {
+            Command::Describe(scope) => scope,
+            Command::Set(SetArgs { outcomes, default, change }) => {
+                set(&change, outcomes.into_iter().collect(), default).await?;
+                change.scope
             }
-            Command::Unset(UnsetArgs { outcomes, scope }) => {
+            Command::Unset(UnsetArgs { outcomes, change }) => {
                 let data = outcomes.iter().map(|outcome| (format!("{KEY_PREFIX}{outcome}"), String::new()));
-                update(&scope, data.collect(), None).await
+                set(&change, data.collect(), None).await?;
+                change.scope
             }
-        }
+            Command::Undo(scope) => {
+                let undo = preview(&scope, PreviewRetentionRequest::default()).await?.pending.and_then(|it| it.undo);
+                update(&scope, undo.context("there is nothing to undo: no change is in its grace period")?).await?;
+                scope
+            }
+            Command::Confirm(change) => {
+                apply(&change, PreviewRetentionRequest { include_pending: true, ..Default::default() }, None).await?;
+                change.scope
+            }
+        };
+        describe(&scope).await
     })
 }
 
@@ -75,57 +109,114 @@ async fn describe(scope: &Scope) -> anyhow::Result<Outcome> {
     let mut service = connect(scope).await?;
     let described = retry(&mut service, async |service| service.describe_namespace(request.clone()).await).await;
     let described = described.map_err(rpc_error)?;
-    print(scope.target.output, &described.namespace_info.unwrap_or_default(), &described.config.unwrap_or_default());
+    let info = described.namespace_info.unwrap_or_default();
+    let pending = match info.state() {
+        NamespaceState::Deleted | NamespaceState::SoftDeleted => None,
+        _ => preview(scope, PreviewRetentionRequest::default()).await?.pending,
+    };
+    print(scope.target.output, &info, &described.config.unwrap_or_default(), pending);
     Ok(Outcome::Done)
 }
 
-async fn update(scope: &Scope, data: BTreeMap<String, String>, default: Option<Duration>) -> anyhow::Result<Outcome> {
-    let workflow_execution_retention_ttl = default.map(TryInto::try_into).transpose()?;
-    let request = UpdateNamespaceRequest {
-        namespace: scope.namespace()?,
-        update_info: Some(UpdateNamespaceInfo { data, ..Default::default() }),
-        config: Some(NamespaceConfig { workflow_execution_retention_ttl, ..Default::default() }),
+async fn set(args: &ChangeArgs, data: BTreeMap<String, String>, default: Option<Duration>) -> anyhow::Result<()> {
+    let default_retention = default.map(TryInto::try_into).transpose()?;
+    let change = UpdateNamespaceRequest {
+        namespace: args.scope.namespace()?,
+        update_info: Some(UpdateNamespaceInfo { data: data.clone(), ..Default::default() }),
+        config: Some(NamespaceConfig { workflow_execution_retention_ttl: default_retention, ..Default::default() }),
         ..Default::default()
     };
+    apply(args, PreviewRetentionRequest { default_retention, data, ..Default::default() }, Some(change)).await
+}
+
+/// Shows what a change deletes. If that is nothing or the user accepts it, makes the change without a grace period.
+async fn apply(
+    ChangeArgs { yes, scope }: &ChangeArgs,
+    request: PreviewRetentionRequest,
+    change: Option<UpdateNamespaceRequest>,
+) -> anyhow::Result<()> {
+    let PreviewRetentionResponse { loss, confirmation, .. } = preview(scope, request).await?;
+    if let Some(loss) = loss.filter(|loss| loss.closed_runs != Some(0)) {
+        Confirmation { yes: *yes }.ask(describe_loss(&scope.namespace()?, &loss)).await?;
+    }
+    if let Some(change) = change {
+        update(scope, change).await?;
+    }
+    if let Some(confirmation) = confirmation {
+        let confirmed =
+            call_with_retries(&scope.target, async |admin| admin.confirm_retention(confirmation.clone()).await);
+        confirmed.await.context("the retention is set, but its grace period may still be running")?;
+    }
+    Ok(())
+}
+
+async fn preview(scope: &Scope, request: PreviewRetentionRequest) -> anyhow::Result<PreviewRetentionResponse> {
+    let request = PreviewRetentionRequest { namespace: scope.namespace()?, ..request };
+    let mut admin = scope.target.connect(PREVIEW_TIMEOUT).await?;
+    let previewed =
+        retry(&mut admin, async |admin| admin.preview_retention(with_deadline(request.clone(), PREVIEW_TIMEOUT)).await);
+    previewed.await.map_err(rpc_error)
+}
+
+async fn update(scope: &Scope, request: UpdateNamespaceRequest) -> anyhow::Result<()> {
     let mut service = connect(scope).await?;
     let updated = retry(&mut service, async |service| service.update_namespace(request.clone()).await).await;
-    let updated = updated.map_err(rpc_error)?;
-    print(scope.target.output, &updated.namespace_info.unwrap_or_default(), &updated.config.unwrap_or_default());
-    Ok(Outcome::Done)
+    updated.map(drop).map_err(rpc_error)
 }
 
 async fn connect(scope: &Scope) -> anyhow::Result<WorkflowServiceClient<ApiChannel>> {
     Ok(WorkflowServiceClient::new(scope.target.channel(REQUEST_TIMEOUT).await?))
 }
 
-fn print(output: Output, info: &NamespaceInfo, config: &NamespaceConfig) {
+fn describe_loss(namespace: &str, loss: &RetentionLoss) -> String {
+    let count = |runs: Option<i64>| runs.map_or("unknown (the count did not finish)".to_owned(), |it| it.to_string());
+    let mut lines = vec![
+        format!("This shortens the retention of namespace {namespace:?}: {}", loss.changes.join("; ")),
+        format!("Closed runs that it applies to: {}", count(loss.closed_runs)),
+        format!("Of those, deleted at once and permanently: {}", count(loss.expired_runs)),
+    ];
+    lines.extend(loss.sample.first().map(|_| "For example:".to_owned()));
+    lines.extend(loss.sample.iter().map(|run| {
+        let closed = format_time(run.close_time.as_ref().map_or(0, nanos));
+        format!("  {}  {}  {} at {closed}", run.id.escape_debug(), run.run_id.escape_debug(), run.outcome)
+    }));
+    lines.join("\n")
+}
+
+fn print(output: Output, info: &NamespaceInfo, config: &NamespaceConfig, pending: Option<PendingRetention>) {
     const SECOND: i64 = 1_000_000_000;
     let (own, default) =
         (retention::of_data(&info.data), duration_nanos(config.workflow_execution_retention_ttl.as_ref()));
-    let outcomes = OUTCOMES
-        .map(|(status, name)| (name, own.get(&status).unwrap_or(&default) / SECOND, !own.contains_key(&status)));
+    let outcomes =
+        OUTCOMES.map(|(status, name)| (name, *own.get(&status).unwrap_or(&default), !own.contains_key(&status)));
+    let pending = pending.map(|it| (format_time(it.until.as_ref().map_or(0, nanos)), it.changes));
     match output {
         Output::Json => {
-            let outcomes = outcomes.into_iter().map(|(name, seconds, is_default)| {
-                (name.to_owned(), json!({ "seconds": seconds, "is_default": is_default }))
+            let outcomes = outcomes.into_iter().map(|(name, period, is_default)| {
+                (name.to_owned(), json!({ "seconds": period / SECOND, "is_default": is_default }))
             });
-            print_json(&json!({ "default_seconds": default / SECOND, "outcomes": outcomes.collect::<Map<_, _>>() }));
+            print_json(&json!({
+                "default_seconds": default / SECOND,
+                "outcomes": outcomes.collect::<Map<_, _>>(),
+                "pending": pending.map(|(until, changes)| json!({ "until": until, "changes": changes })),
+            }));
         }
         Output::Table => {
             let mut rows = table(&["OUTCOME", "RETENTION"]);
-            rows.add_rows(outcomes.map(|(name, seconds, is_default)| {
-                [name.to_owned(), format!("{}{}", exact(seconds), if is_default { " (default)" } else { "" })]
+            rows.add_rows(outcomes.map(|(name, period, is_default)| {
+                [name.to_owned(), format!("{}{}", format_period(period), if is_default { " (default)" } else { "" })]
             }));
             print_line(&rows);
+            if let Some((until, changes)) = pending {
+                let (changes, namespace) = (changes.join("; "), quoted(&info.name));
+                print_line(format_args!("\nShortened: {changes}\nThe grace period ends at {until}. Until then:"));
+                print_line(format_args!("  bristlecone retention undo -n {namespace}      # keep the runs"));
+                print_line(format_args!(
+                    "  bristlecone retention confirm -n {namespace}   # show what will be deleted"
+                ));
+            }
         }
     }
-}
-
-/// Formats seconds in the largest unit that divides them.
-fn exact(seconds: i64) -> String {
-    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
-    let (size, unit) = units.into_iter().find(|(size, _)| seconds % size == 0).unwrap_or((1, 's'));
-    format!("{}{unit}", seconds / size)
 }
 
 /// Parses `OUTCOME=DURATION` into an entry of a namespace's data.

@@ -164,6 +164,7 @@ fn tenant_of(request: &request::Kind) -> Option<(&str, Priority)> {
         request::Kind::ListRemains(list) => Some((&list.namespace_id, Priority::Normal)),
         request::Kind::ScanRuns(scan) => Some((&scan.namespace_id, Priority::Normal)),
         request::Kind::ListDirtyMarkers(list) => Some((&list.namespace_id, Priority::Normal)),
+        request::Kind::ListBlockedWork(list) => Some((&list.namespace_id, Priority::Normal)),
         request::Kind::ListShardQueues(list) => Some((&list.selection.as_ref()?.namespace_id, Priority::Normal)),
         request::Kind::ListNodeQueues(selection) => Some((&selection.namespace_id, Priority::Normal)),
         request::Kind::ListWorkers(list) => Some((&list.namespace_id, Priority::Normal)),
@@ -245,11 +246,13 @@ impl PeerService {
             request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,
             request::Kind::ListDirtyMarkers(list) => self.migration_scanner.serve_dirty_markers(list).await,
             request::Kind::ScanRuns(scan) => self.migration_scanner.serve_scan(scan).await,
+            request::Kind::ListBlockedWork(list) => self.namespace_data.serve_blocked_work(list).await,
             request::Kind::ListShardQueues(list) => self.namespace_data.serve_queues(list).await,
             request::Kind::ListNodeQueues(selection) => response::Kind::QueuePage(self.queues.list(selection)),
             request::Kind::Backup(call) => self.backup.serve(*call).await,
             request::Kind::Meta(call) => {
                 let leads = self.router.metadata().group().leadership().borrow().is_local;
+                let authority = call.authority();
                 match call.kind {
                     // Forward the member's update to the leader. A node whose address has changed may be able to reach
                     // only this node, and the leader cannot contact it because the leader still has its old address.
@@ -259,7 +262,7 @@ impl PeerService {
                             Err(rejection) => response::Kind::Failed(rejection),
                         }
                     }
-                    Some(kind) => self.router.metadata().serve(kind).await,
+                    Some(kind) => self.router.metadata().serve(kind, authority).await,
                     None => response::Kind::Failed(reply::not_understood("metadata call")),
                 }
             }

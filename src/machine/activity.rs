@@ -17,6 +17,7 @@
 //! carries the start time of the last attempt. Accepting a worker's response ends the attempt, so at most one response
 //! is accepted per attempt.
 
+pub(crate) mod by_execution;
 pub mod commands;
 mod heartbeat;
 mod operator;
@@ -47,7 +48,7 @@ pub(crate) use heartbeat::heartbeat_activity;
 pub(crate) use operator::{current_options, pause_activity, reset_activity, unpause_activity, update_activity_options};
 pub(crate) use respond::{cancel_activity, complete_activity, fail_activity};
 pub(crate) use start::{start_activity, start_eagerly, started_eagerly, undo_activity_start};
-pub(crate) use timeout::{due, only_offers, wake};
+pub(crate) use timeout::{due, only_offers, times_out_next, wake};
 
 /// Returns whether a worker has started the current attempt.
 pub(crate) fn is_started(activity: &record::Activity) -> bool {

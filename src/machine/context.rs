@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::Feature;
 use bristlecone_proto::node::TaskKind;
-use bristlecone_proto::record::{ConcurrencyLimit, Head};
+use bristlecone_proto::record::{ConcurrencyLimit, Head, RetentionGrace};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
@@ -15,7 +15,9 @@ use bytes::Bytes;
 use crate::activity::rules::Rule;
 use crate::callback::CallbackLimits;
 use crate::nexus::NexusLimits;
-use crate::time::RealTime;
+use crate::retention;
+use crate::schedule::ScheduleLimits;
+use crate::time::{RealTime, nanos};
 use crate::versioning::Route;
 
 /// Everything that a step reads besides the entity and the input.
@@ -34,7 +36,7 @@ pub struct StepContext<'a> {
     /// Milliseconds until the caller's deadline, or 0 if unknown.
     pub caller_timeout_ms: u64,
     /// Maximum number of workflow starts that a schedule may send in this step, based on the node's available memory.
-    /// Further starts stay buffered.
+    /// It is 0 in a held cluster. Further starts stay buffered.
     pub schedule_starts_max: usize,
     /// The shard's feature level, which never decreases. The step must not create rows or messages of a higher level.
     pub feature_level: u32,
@@ -48,6 +50,11 @@ impl StepContext<'_> {
     pub fn has_feature(&self, feature: Feature) -> bool {
         self.feature_level >= feature.level()
     }
+
+    /// Returns the end of the grace period after a hold, if the step is within it. No timeout may fire until then.
+    pub fn timeouts_postponed_until(&self) -> Option<RealTime> {
+        self.namespaces.timeouts_postponed_until(&self.namespace.id, self.now)
+    }
 }
 
 /// Looks up namespaces and Nexus endpoints in the shard's copy of the cluster metadata.
@@ -59,6 +66,11 @@ pub trait NamespaceLookup: core::fmt::Debug {
     /// the metadata may be stale, so the shard uses the result of such a step only if it knows that its copy is
     /// current.
     fn note_missing(&self) {}
+
+    /// Returns the time before which no timeout of the namespace fires, if that is after `now`.
+    fn timeouts_postponed_until(&self, _namespace_id: &str, _now: RealTime) -> Option<RealTime> {
+        None
+    }
 
     /// Returns the versions that receive a queue's tasks if they are not pinned.
     fn queue_route(&self, _namespace_id: &str, _kind: TaskKind, _queue: &str) -> Route {
@@ -135,18 +147,37 @@ pub struct Namespace {
     pub retention: i64,
     /// The periods that replace `retention` for the runs that closed with a status.
     pub retention_by_outcome: BTreeMap<WorkflowExecutionStatus, i64>,
+    /// The former settings that apply for a while after a retention was shortened.
+    pub retention_grace: Option<RetentionGrace>,
     /// The parts of closed runs that the namespace archives.
     pub archives: ArchiveParts,
     /// Workflow rules, in evaluation order.
     pub rules: Vec<Rule>,
     /// The namespace is held for a migration or a restore, so its runs may be copies of runs that live elsewhere.
     pub is_held: bool,
+    /// The namespace is deprecated, so it rejects the starts of schedules.
+    pub is_deprecated: bool,
 }
 
 impl Namespace {
-    /// Returns the retention period of the runs that closed with `status`, in nanoseconds, or 0 if unknown.
-    pub fn retention_of(&self, status: WorkflowExecutionStatus) -> i64 {
-        self.retention_by_outcome.get(&status).copied().unwrap_or(self.retention)
+    /// Returns the retention that applies at `now` to the runs that closed with `status`, in nanoseconds. 0 means that
+    /// they do not expire.
+    pub fn retention_of(&self, status: WorkflowExecutionStatus, now: RealTime) -> i64 {
+        if self.keeps_all_runs(now) {
+            return 0;
+        }
+        let former = self.grace_at(now).and_then(|grace| grace.periods.get(retention::name_of(status)?));
+        former.or(self.retention_by_outcome.get(&status)).copied().unwrap_or(self.retention)
+    }
+
+    /// Returns whether no run may expire at `now`, because archival was turned off within the grace period.
+    pub fn keeps_all_runs(&self, now: RealTime) -> bool {
+        self.grace_at(now).is_some_and(|grace| grace.archived_history || grace.archived_visibility)
+    }
+
+    /// Returns the grace period of the retention, unless it has ended by `now`.
+    pub fn grace_at(&self, now: RealTime) -> Option<&RetentionGrace> {
+        self.retention_grace.as_ref().filter(|grace| grace.until.as_ref().is_some_and(|until| now.0 < nanos(until)))
     }
 }
 
@@ -278,6 +309,8 @@ pub struct Limits {
     pub reset_points_max: usize,
     /// Maximum number of links per request (`frontend.maxlinksPerRequest`).
     pub links_max: usize,
+    /// Maximum number of links of a standalone activity or Nexus operation (`chasm.maxLinksPerComponent`).
+    pub standalone_links_max: usize,
     /// Maximum size of one link, in bytes (`frontend.linkMaxSize`).
     pub link_bytes_max: usize,
     /// Maximum number of completion callbacks per run (`system.maxCallbacksPerWorkflow`).
@@ -340,6 +373,8 @@ pub struct Limits {
     /// Maximum workflow starts per second by a namespace's schedules, across the cluster, or 0 for no limit
     /// (`worker.schedulerNamespaceStartWorkflowRPS`).
     pub schedule_starts_per_second: f64,
+    /// The other settings of schedules (`scheduler.tweakables`).
+    pub schedules: ScheduleLimits,
 }
 
 /// An entry in the allow-list of callback hosts.
@@ -442,6 +477,7 @@ impl Default for Limits {
             speculative_events_max: 10,
             reset_points_max: 20,
             links_max: 10,
+            standalone_links_max: 2_000,
             link_bytes_max: 4_000,
             callbacks_max: 32,
             activity_retries: RetryDefaults::default(),
@@ -469,6 +505,7 @@ impl Default for Limits {
             timer_ms_min: 0,
             starts_are_spaced: false,
             schedule_starts_per_second: 0.0,
+            schedules: ScheduleLimits::default(),
         }
     }
 }

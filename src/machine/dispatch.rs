@@ -13,14 +13,14 @@
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
 
-use crate::activity::standalone;
+use crate::activity::{by_execution, standalone};
 use crate::entity::draft::Draft;
 use crate::entity::{archival, delete, outbox, permits, staging, tasks, wake};
 use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
     terminate, time_skipping, update, workflow_task,
 };
-use crate::{Row, Step, activity, callback, import, nexus, reply, schedule, start_queue};
+use crate::{Row, Step, activity, callback, import, nexus, reply, schedule, start_queue, stuck};
 
 /// Applies an input to the draft's entity.
 pub(crate) fn decide(draft: Draft<'_>, input: &Kind) -> Step {
@@ -51,6 +51,13 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::PauseWorkflow(input) => pause::pause(draft, input),
         Kind::UnpauseWorkflow(input) => pause::unpause(draft, input),
         Kind::UpdateWorkflowOptions(input) => options::update_workflow_options(draft, input),
+        Kind::DescribeProblems(input) => stuck::describe(draft, input),
+        Kind::RetryWorkflowTask(input) => workflow_task::retry::retry_now(draft, input),
+
+        // With a workflow id, these requests are for that workflow's activity.
+        Kind::UnpauseStandalone(input) if !input.workflow_id.is_empty() => by_execution::unpause(draft, input),
+        Kind::ResetStandalone(input) if !input.workflow_id.is_empty() => by_execution::reset(draft, input),
+        Kind::UpdateStandalone(input) if !input.workflow_id.is_empty() => by_execution::update_options(draft, input),
 
         Kind::StartWorkflowTask(input) => workflow_task::start_workflow_task(draft, input),
         Kind::UndoWorkflowTaskStart(input) => workflow_task::undo_workflow_task_start(draft, input),
@@ -96,6 +103,7 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         | Kind::NexusCallResult(_)
         | Kind::CompleteNexusOperation(_)
         | Kind::OutboxReply(_)
+        | Kind::DeliveryBlocked(_)
         | Kind::DropReceipt(_)
         | Kind::HistoryHead(_)
         | Kind::Wake(_)
@@ -185,6 +193,7 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::NexusCallResult(input) => nexus::call_result(draft, input),
         Kind::CompleteNexusOperation(input) => nexus::complete(draft, input),
         Kind::OutboxReply(input) => outbox::apply_reply(draft, input),
+        Kind::DeliveryBlocked(input) => stuck::messages::blocked(draft, input),
         Kind::DropReceipt(input) => outbox::drop_receipt(draft, input),
 
         Kind::HistoryHead(input) => history_head::history_head(draft, input),

@@ -13,6 +13,7 @@ pub(crate) mod deadline;
 pub(crate) mod delete;
 pub(crate) mod draft;
 pub(crate) mod ids;
+pub(crate) mod isolation;
 pub mod load;
 pub(crate) mod outbox;
 pub(crate) mod permits;

@@ -7,7 +7,8 @@
 //! |---|---|---|
 //! | The original | lives on in the cluster that owns the namespace | is gone |
 //! | An existing run | gains the newer events and state | is never changed |
-//! | Unanswered requests to other workflows | make the run *unsettled* | are sent again |
+//! | Unanswered requests to other workflows | make the run *unsettled* | are sent again, within the namespace |
+//! | References to other namespaces of this cluster | are kept | are checked (`entity/isolation.rs`) |
 //! | Task tokens of the other cluster | are accepted for the attempts that had started | are not accepted |
 //!
 //! A run arrives as its history, followed by the state that a history lacks. If that takes several inputs, a new run is
@@ -31,6 +32,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::{EntityKind, record};
 
 use crate::entity::draft::Draft;
+use crate::entity::isolation::{self, Access};
 use crate::entity::{Run, ids, staging};
 use crate::reply::code;
 use crate::time::{nanos, timestamp};
@@ -120,6 +122,9 @@ fn write_run(draft: &mut Draft<'_>, input: &Import, part: &ImportRun) -> Result<
     }
     let next_event_id = known.map_or(1, |run| run.head.next_event_id);
     let mut batches = events::new_batches(&part.batches, next_event_id, input.is_copy)?;
+    if !input.is_copy {
+        batches.iter().flatten().try_for_each(|event| isolation::check_restored(draft, event))?;
+    }
     if is_recopy {
         draft.begin_quietly(run_id);
         state::forget(draft, run_id);
@@ -190,7 +195,7 @@ fn publish(
     if input.is_copy {
         run.head.is_unsettled = is_open && !reset::unanswered(run).is_empty();
     } else if is_open {
-        reset::resend(draft, run_id, &part.pending_events)?;
+        reset::resend(draft, run_id, &part.pending_events, Access::OwnNamespace)?;
         child::await_children(draft, run_id);
     } else {
         run.head.restored_time = now;

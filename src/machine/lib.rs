@@ -51,7 +51,7 @@ pub use bristlecone_proto::entity::{Input, Reply};
 pub use context::{ArchiveParts, Limits, Namespace, StepContext};
 pub use entity::check::{Violation, check};
 pub use entity::deadline::{Deadlines, deadline};
-pub use entity::outbox::needs_redelivery;
+pub use entity::outbox::{is_newly_blocked, needs_redelivery};
 pub use entity::row::Row;
 pub use entity::soft_started::SoftStartedTask;
 pub use entity::tasks::{of_event as waiting_task, waiting as waiting_tasks};
@@ -68,7 +68,7 @@ pub use workflow::workflow_task::pages::{CompletionPages, is_page};
 
 use dispatch::decide;
 use entity::draft::Draft;
-use entity::{batch, outbox, row};
+use entity::{batch, isolation, outbox, row};
 use input::{Class, Properties};
 
 /// The result of applying an input to an entity.
@@ -118,12 +118,17 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
         return decide(Draft::new(entity, ctx).on_behalf_of(principal), kind);
     };
     if origin.batch_job != 0 {
-        return batch::once(Draft::new(entity, ctx), origin.batch_job, kind);
+        return batch::once(Draft::new(entity, ctx), origin, kind);
     }
-    match outbox::stored_reply(entity, origin) {
-        Some(answer) => Step::unchanged(answer),
-        None => outbox::with_receipt(entity, origin, decide(Draft::new(entity, ctx), kind)),
+    if let Some(answer) = outbox::stored_reply(entity, origin) {
+        return Step::unchanged(answer);
     }
+    let draft = Draft::new(entity, ctx);
+    let step = match origin.sender.as_ref().map_or(Ok(()), |sender| isolation::check_delivery(&draft, sender, kind)) {
+        Ok(()) => decide(draft, kind),
+        Err(rejection) => draft.reject(rejection),
+    };
+    outbox::with_receipt(entity, origin, step)
 }
 
 /// Rejects an input without passing it to its handler. A message from another entity gets a receipt, so that a

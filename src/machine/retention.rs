@@ -40,3 +40,16 @@ pub fn outcome_of(key: &str) -> Option<Status> {
 pub fn period_of(value: &str) -> Option<i64> {
     parse_duration(value, Units::GoAndDays).filter(|period| *period > 0)
 }
+
+/// Returns the name of an outcome, or `None` for the status of an open run.
+pub fn name_of(status: Status) -> Option<&'static str> {
+    OUTCOMES.iter().find(|(known, _)| *known == status).map(|(_, name)| *name)
+}
+
+/// Formats nanoseconds in the largest unit that divides them, such as `90d`. [`period_of`] parses the result.
+pub fn format_period(nanos: i64) -> String {
+    const SECOND: i64 = 1_000_000_000;
+    let units = [(86_400 * SECOND, "d"), (3_600 * SECOND, "h"), (60 * SECOND, "m"), (SECOND, "s"), (1_000_000, "ms")];
+    let (size, unit) = units.into_iter().find(|(size, _)| nanos % size == 0).unwrap_or((1, "ns"));
+    alloc::format!("{}{unit}", nanos / size)
+}

@@ -16,7 +16,9 @@
 //! | a reply, or a workflow closing | starting buffered actions |
 //! | a client request | triggers, backfills and updates |
 //!
-//! A schedule with no actions left is removed a week after its last action or update.
+//! A schedule is *idle* if it is not paused, and has no next time, no pending action and no open workflow. It is
+//! removed after [`ScheduleLimits::idle_ms`], but never before the time in its visibility record. An update or a patch
+//! restarts the period, and so does a hold or a deletion of the namespace during which it ended.
 
 mod action;
 mod advance;
@@ -24,10 +26,13 @@ mod calendar;
 pub(crate) mod cron;
 mod describe;
 mod import;
+mod limits;
 mod overlap;
 mod parse;
+mod preview;
 mod spec;
 mod time_skipping;
+mod waiting;
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -37,7 +42,7 @@ use bristlecone_proto::entity::{Rejection, input, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::{ScheduleOverlapPolicy, WorkflowIdReusePolicy};
 use bristlecone_proto::temporal::api::schedule::v1::{
     BackfillRequest, Schedule as ApiSchedule, ScheduleAction, SchedulePatch, SchedulePolicies, ScheduleSpec,
-    schedule_action,
+    ScheduleState, schedule_action,
 };
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -50,20 +55,26 @@ use bytes::Bytes;
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Entity, Schedule};
-use crate::time::{SECOND, duration, duration_nanos, nanos, timestamp};
+use crate::time::{NANOS_PER_MS, RealTime, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::{new_run, options};
 use crate::{Step, budget, reply, validate, versioning};
 
 pub(crate) use action::{closed, notify_closed, start, started, watch, watched};
 pub use advance::Missed;
 pub use describe::visibility_record;
-pub use describe::{LIST_INFO, WORKFLOW_TYPE};
+pub use describe::{
+    BUFFERED_STARTS, IDLE_CLOSE_TIME, LIST_INFO, NEXT_ACTION_TIME, PARTIAL_SPEC, RUNNING_WORKFLOWS, WORKFLOW_TYPE,
+    refresh_listed_times,
+};
 pub(crate) use describe::{describe, visibility_record_charged};
 pub(crate) use import::import;
+pub use limits::ScheduleLimits;
 pub use overlap::automatic_starts_max;
 pub use parse::complete_ranges;
+pub use preview::preview;
 pub use spec::{ActionTime, Search, Spec};
 pub(crate) use time_skipping::offset as time_offset;
+pub(crate) use waiting::blocked;
 
 /// The `TemporalNamespaceDivision` value that excludes schedules from workflow visibility queries.
 pub const NAMESPACE_DIVISION: &str = "TemporalScheduler";
@@ -74,15 +85,13 @@ pub const NOTE_BYTES_MAX: usize = 1_000;
 const TIME_SUFFIX: &str = "-2009-11-10T23:00:00Z";
 const FIRST_CONFLICT_TOKEN: i64 = 1;
 /// Maximum number of buffered actions, and of pending backfills.
-const BUFFER_MAX: usize = 1_000;
+pub const BUFFER_MAX: usize = 1_000;
 /// Maximum number of times in a `ListScheduleMatchingTimes` response.
 const MATCHING_TIMES_MAX: usize = 1_000;
 /// Search budget for `DescribeSchedule` and `ListScheduleMatchingTimes`.
 const READ_PROBES: usize = 150_000;
 /// Number of recent update and patch request ids kept to deduplicate retries.
 const REQUEST_IDS_MAX: usize = 32;
-const CATCHUP_WINDOW_DEFAULT: i64 = 365 * 24 * 3_600 * SECOND;
-const CATCHUP_WINDOW_MIN: i64 = 10 * SECOND;
 
 // ---------------------------------------------------------------- client requests
 
@@ -131,7 +140,7 @@ fn new_schedule(draft: &mut Draft<'_>, request: &CreateScheduleRequest) -> Resul
         request_id: request.request_id.clone(),
         spec: Some(spec),
         action: Some(action),
-        policies: Some(policies(requested.policies)),
+        policies: Some(policies(requested.policies, limits)),
         memo: new_run::memo(request.memo.clone()),
         search_attributes: new_run::search_attributes(request.search_attributes.clone()),
         ..record::Schedule::default()
@@ -162,13 +171,21 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
     if let Err(rejection) = check_token(&request.conflict_token, schedule.head.conflict_token) {
         return draft.reject(rejection);
     }
+    let policies = policies(requested.policies, draft.ctx().limits);
+    let state = requested.state.unwrap_or_default();
+    let limit = |state: &ScheduleState| state.limited_actions.then_some(state.remaining_actions);
+    let has_new_limit = schedule.head.state.as_ref().and_then(limit) != limit(&state);
+    let affects_starts = has_new_limit
+        || schedule.definition.action.as_ref() != Some(&action)
+        || schedule.definition.policies != Some(policies);
     advance::catch_up(&mut draft);
+    waiting::withdraw(&mut draft, |_, start| affects_starts && start.buffered.is_some());
     let now = timestamp(draft.now());
     if let Some(schedule) = draft.schedule_mut() {
         let definition = Arc::make_mut(&mut schedule.definition);
         definition.spec = Some(spec);
         definition.action = Some(action);
-        definition.policies = Some(policies(requested.policies));
+        definition.policies = Some(policies);
         if request.search_attributes.is_some() {
             definition.search_attributes = new_run::search_attributes(request.search_attributes.clone());
         }
@@ -176,10 +193,14 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
             definition.memo = new_run::memo(request.memo.clone());
         }
         schedule.spec = Spec::of(&schedule.definition).map(Arc::new);
-        schedule.head.state = Some(requested.state.unwrap_or_default());
+        schedule.head.state = Some(state);
         schedule.head.update_time = Some(now);
+        schedule.head.idle_since = None;
         schedule.head.conflict_token += 1;
         record_request_id(schedule, &request.request_id);
+    }
+    if has_new_limit {
+        waiting::charge_to_new_limit(&mut draft);
     }
     advance::skip_past_times(&mut draft);
     advance::run(&mut draft);
@@ -242,6 +263,7 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     }
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
+    head.idle_since = None;
     time_skipping::configure(head, patch, now);
     for backfill in &patch.backfill_request {
         // A backfill includes its start time, but a search returns only later times, so search from 1 ms earlier.
@@ -285,17 +307,18 @@ pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTim
     draft.unchanged(reply::of(Kind::ScheduleMatchingTimes(response)))
 }
 
-/// Deletes the schedule. Workflows that it started keep running.
+/// Deletes the schedule, and withdraws its waiting starts. Workflows that it started keep running.
 pub(crate) fn delete(mut draft: Draft<'_>) -> Step {
     if draft.entity().schedule.is_none() {
         return draft.reject(not_found());
     }
+    waiting::withdraw(&mut draft, |_, _| true);
     draft.set_schedule(None);
     draft.record_mut().quarantined.clear();
     draft.finish(reply::done())
 }
 
-/// Advances the schedule if its deadline has been reached.
+/// Advances the schedule if its deadline has been reached, and removes it if its idle period has ended.
 pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     let now = draft.now();
     let wake = draft.entity().schedule.as_ref().and_then(|schedule| schedule.head.wake);
@@ -303,8 +326,18 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
     }
+    // Nobody can use a schedule during a hold or a deletion of its namespace, so that time does not show disuse.
+    let overdue = wake.map_or(0, |wake| now.saturating_sub(nanos(&wake)));
+    let due = RealTime(draft.ctx().now.0.saturating_sub(overdue));
+    let was_stopped = draft.ctx().namespaces.timeouts_postponed_until(&draft.id().namespace_id, due).is_some();
+    if was_stopped && let Some(schedule) = draft.schedule_mut() {
+        schedule.head.idle_since = None;
+    }
     advance::run(&mut draft);
-    if draft.entity().schedule.as_ref().is_some_and(|schedule| schedule.head.wake == wake) {
+    let head = draft.entity().schedule.as_ref().map(|schedule| &schedule.head);
+    if head.and_then(|head| head.listing?.idle_close_time).is_some_and(|at| nanos(&at) <= now) {
+        draft.set_schedule(None);
+    } else if head.is_some_and(|head| head.wake == wake) {
         draft.continue_later();
     }
     draft.finish(reply::done())
@@ -327,7 +360,8 @@ pub(crate) fn check(entity: &Entity, schedule: &Schedule) -> Result<(), String> 
     }
     // An imported schedule has not advanced yet.
     let is_due = head.wake.zip(head.processed).is_some_and(|(wake, processed)| nanos(&wake) <= nanos(&processed));
-    if !head.buffered.is_empty() && head.running.is_empty() && head.starting.is_empty() && !is_due {
+    let will_retry = is_due || (head.are_starts_deferred && head.wake.is_some());
+    if !head.buffered.is_empty() && head.running.is_empty() && head.starting.is_empty() && !will_retry {
         return Err("actions are buffered, but no workflow is running or starting".to_string());
     }
     Ok(())
@@ -422,17 +456,25 @@ fn fits(message: &impl Message, limits: &Limits) -> Result<(), Rejection> {
     }
 }
 
-fn policies(requested: Option<SchedulePolicies>) -> SchedulePolicies {
+fn policies(requested: Option<SchedulePolicies>, limits: &Limits) -> SchedulePolicies {
     let mut policies = requested.unwrap_or_default();
     if policies.overlap_policy() == ScheduleOverlapPolicy::Unspecified {
         policies.set_overlap_policy(ScheduleOverlapPolicy::Skip);
     }
-    let window = match &policies.catchup_window {
-        None => CATCHUP_WINDOW_DEFAULT,
-        requested => duration_nanos(requested.as_ref()).max(CATCHUP_WINDOW_MIN),
-    };
-    policies.catchup_window = Some(duration(window));
+    let [default, min] = [limits.schedules.catchup_ms_default, limits.schedules.catchup_ms_min]
+        .map(|ms| ms.saturating_mul(NANOS_PER_MS));
+    let window = Some(duration_nanos(policies.catchup_window.as_ref())).filter(|window| *window > 0);
+    policies.catchup_window = Some(duration(window.unwrap_or(default).max(min)));
     policies
+}
+
+/// Returns the schedule's catchup window in nanoseconds.
+fn catchup_window(schedule: &Schedule) -> i64 {
+    duration_nanos(schedule.definition.policies.as_ref().and_then(|policies| policies.catchup_window.as_ref()))
+}
+
+fn is_paused(head: &record::ScheduleHead) -> bool {
+    head.state.as_ref().is_some_and(|state| state.paused)
 }
 
 fn start_workflow(action: Option<&ScheduleAction>) -> Option<&NewWorkflowExecutionInfo> {
@@ -458,7 +500,11 @@ fn record_request_id(schedule: &mut Schedule, request_id: &str) {
 
 /// Returns the schedule's jitter seed.
 fn seed(draft: &Draft<'_>, schedule: &Schedule) -> String {
-    format!("{}-{}", draft.id().namespace_id, schedule.definition.schedule_id)
+    seed_of(&draft.id().namespace_id, &schedule.definition.schedule_id)
+}
+
+fn seed_of(namespace_id: &str, schedule_id: &str) -> String {
+    format!("{namespace_id}-{schedule_id}")
 }
 
 /// Charges a search's probes to the step's work.

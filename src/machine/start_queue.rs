@@ -24,14 +24,12 @@ use bristlecone_proto::entity::{CountWorkflow, DequeueWorkflow};
 use bristlecone_proto::record::{ConcurrencyLimit, Permit, StartQueueState};
 use bristlecone_proto::temporal::api::common::v1::{Priority, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::ContinueAsNewInitiator as Initiator;
-use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionCanceledEventAttributes;
-use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::time::{nanos, timestamp};
 use crate::validate::INTERNAL_TASK_QUEUE;
-use crate::workflow::{close, event, fold};
+use crate::workflow::fold;
 use crate::{Step, payload, reply};
 
 /// The name of a namespace's start queue. No task queue can have it.
@@ -185,16 +183,6 @@ pub(crate) fn follow_priority(draft: &mut Draft<'_>, run_id: &str) {
     let is_unlimited = permit(run).is_none() && !run.waits_for_limit();
     if let Some(state) = state_of(draft, run).filter(|_| is_unlimited && !has_begun(run)) {
         wait(draft.run_mut(run_id), state);
-    }
-}
-
-/// Cancels a waiting run that has nothing to clean up, without a worker. Call it at the end of a transition.
-pub(crate) fn close_if_canceled(draft: &mut Draft<'_>, run_id: &str) {
-    let run = draft.run(run_id);
-    if run.head.cancel_requested && is_queued(run) && !has_state(run) {
-        let canceled = WorkflowExecutionCanceledEventAttributes::default();
-        let event = event::new(draft.now(), Attributes::WorkflowExecutionCanceledEventAttributes(canceled));
-        close::close(draft, run_id, event);
     }
 }
 

@@ -4,25 +4,36 @@
 //! A reason is a cause, followed for most causes by a colon and a subject, as in `ActivityFailing:Charge`. A run stores
 //! its reasons in its head, so that its visibility record can be derived without a look at its pending operations. A
 //! step examines only the operations that it changed, and writes nothing for a run that is not stuck. A closed run can
-//! be stuck too, on a callback.
+//! be stuck too, on a callback or a message.
 //!
 //! A run that waits for a worker has no reason here, because no step of the run notices that. Queries find it by its
-//! task rows.
+//! task rows. The same goes for a quarantine and an open circuit breaker, which the shards list.
+
+pub(crate) mod failed_runs;
+pub(crate) mod local_activity;
+pub(crate) mod messages;
 
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::record::{Activity, CallState, Callback, NexusOperation, ScheduleHead};
+use bristlecone_proto::entity::reply::Kind;
+use bristlecone_proto::entity::{DescribeProblems, RunProblems};
+use bristlecone_proto::record::{
+    Activity, CallState, Callback, NexusOperation, ScheduleBuffered, ScheduleHead, StuckState,
+};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::ApplicationErrorCategory;
+use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 
-use crate::entity::Run;
+use crate::entity::draft::Draft;
 use crate::entity::rows::Rows;
-use crate::payload;
-use crate::time::{SECOND, nanos};
+use crate::entity::{Run, Schedule};
+use crate::time::{SECOND, nanos, timestamp};
+use crate::workflow::workflow_task::retry;
+use crate::{Step, payload, reply};
 
 /// The `KeywordList` search attribute that holds the reasons. It exists only in visibility records.
 pub const ATTRIBUTE: &str = "BristleconeStuck";
@@ -32,6 +43,8 @@ pub(crate) const PAUSED_BY_FAILURE: &str = "paused due to workflow";
 const CALLBACK_FAILING: &str = "CallbackFailing:";
 /// The number of consecutive failures from which something is stuck.
 const FAILURES_MIN: i32 = 3;
+/// The number of buffered actions from which a schedule is stuck.
+const WAITING_ACTIONS_MIN: usize = 3;
 /// An attempt that has sent heartbeats for this long has got past whatever ended the earlier ones.
 const RECOVERED_AFTER: i64 = 60 * SECOND;
 /// Maximum number of reasons of one run. Each is an index row.
@@ -39,14 +52,18 @@ const REASONS_MAX: usize = 8;
 /// Failures of a workflow task that say nothing about the workflow's code or its workers.
 const HARMLESS_CAUSES: [&str; 4] = ["UnhandledCommand", "ResetWorkflow", "FailoverCloseCommand", "ForceCloseCommand"];
 
-/// Brings the run's stored reasons up to date at the end of a step. `old_status` is its status before the step, and
+/// Brings the run's stored reasons up to date at the end of a step. `before` is the run before the step, and
 /// `callbacks` is the result of [`of_callbacks`].
-pub(crate) fn update(run: &mut Run, old_status: i32, callbacks: BTreeSet<String>) {
+pub(crate) fn update(run: &mut Run, before: Option<&Run>, callbacks: BTreeSet<String>) {
+    local_activity::end_of_step(run);
+    if run.head.stuck_state.as_deref().is_some_and(|state| *state == StuckState::default()) {
+        run.head.stuck_state = None;
+    }
     let stored = &run.head.stuck;
     // A run that got stuck before the cluster had this feature has no reasons yet.
     let differs = |before: Option<String>, now: Option<String>| before != now || (now.is_some() && stored.is_empty());
     let of_task = of_workflow_task(run);
-    let may_differ = run.head.status != old_status
+    let may_differ = before.is_none_or(|old| old.head.status != run.head.status || !of_state(old).eq(of_state(run)))
         || !callbacks.iter().eq(stored.iter().filter(|reason| reason.starts_with(CALLBACK_FAILING)))
         || of_task.as_ref() != stored.first().filter(|first| is_of_workflow_task(first))
         || run.activities.changes().any(|(_, old, new)| differs(old.and_then(of_activity), new.and_then(of_activity)))
@@ -54,6 +71,29 @@ pub(crate) fn update(run: &mut Run, old_status: i32, callbacks: BTreeSet<String>
     if may_differ {
         run.head.stuck = of_run(run, callbacks);
     }
+}
+
+/// Brings what [`of_schedule`] reads up to date at the end of a step.
+pub(crate) fn update_schedule(schedule: &mut Schedule) {
+    let now = (is_backed_up(&schedule.head), schedule.spec.is_err());
+    if now != (schedule.head.is_backed_up, schedule.head.has_invalid_spec) {
+        (schedule.head.is_backed_up, schedule.head.has_invalid_spec) = now;
+    }
+}
+
+/// Handles `DescribeProblems`.
+pub(crate) fn describe(draft: Draft<'_>, input: &DescribeProblems) -> Step {
+    let run = match draft.find(input.execution.as_ref()) {
+        Ok(run_id) => draft.run(&run_id),
+        Err(rejection) => return draft.reject(rejection),
+    };
+    let problems = RunProblems {
+        reasons: run.head.stuck.clone(),
+        next_task_attempt_time: retry::next_attempt_time(run).map(timestamp),
+        failed_runs: run.head.stuck_state.as_ref().map_or(0, |state| state.failed_runs),
+        local_backoffs: local_activity::backoffs(run).cloned().collect(),
+    };
+    draft.unchanged(reply::of(Kind::Problems(problems)))
 }
 
 /// Returns the reasons why a run is stuck, with that of its workflow task first. A paused run has none, because an
@@ -65,11 +105,11 @@ pub(crate) fn of_run(run: &Run, callbacks: BTreeSet<String>) -> Vec<String> {
         return Vec::new();
     }
     if !run.is_running() {
-        return callbacks.into_iter().take(REASONS_MAX).collect();
+        return callbacks.into_iter().chain(messages::reasons(run)).take(REASONS_MAX).collect();
     }
     let activities = run.activities.iter().filter_map(|(_, activity)| of_activity(activity));
     let calls = run.nexus_operations.iter().filter_map(|(_, operation)| of_call(operation));
-    let others: BTreeSet<String> = activities.chain(calls).chain(callbacks).collect();
+    let others: BTreeSet<String> = activities.chain(calls).chain(callbacks).chain(of_state(run)).collect();
     of_workflow_task(run).into_iter().chain(others).take(REASONS_MAX).collect()
 }
 
@@ -90,10 +130,14 @@ pub(crate) fn of_schedule(head: &ScheduleHead) -> Vec<String> {
         let by_failure = head.failed_runs > 0 && state.notes.starts_with(PAUSED_BY_FAILURE);
         return by_failure.then(|| "SchedulePausedByFailure".into()).into_iter().collect();
     }
+    let blocked_by = Some(&head.blocked_by).filter(|message| !message.is_empty());
+    let rejection = blocked_by.or((head.rejected_starts >= FAILURES_MIN).then_some(&head.last_rejection));
     let reasons = [
-        (head.rejected_starts >= FAILURES_MIN).then(|| format!("ScheduleStartsFailing:{}", head.last_rejection)),
+        rejection.map(|message| format!("ScheduleStartsFailing:{message}")),
         (head.failed_runs >= FAILURES_MIN).then(|| "ScheduleRunsFailing".into()),
-        (head.skipped_actions >= FAILURES_MIN).then(|| "ScheduleSkipping".into()),
+        (head.skipped_actions >= FAILURES_MIN && blocked_by.is_none()).then(|| "ScheduleSkipping".into()),
+        (head.is_backed_up && blocked_by.is_none()).then(|| "ScheduleBackedUp".into()),
+        head.has_invalid_spec.then(|| "ScheduleInvalid".into()),
     ];
     reasons.into_iter().flatten().collect()
 }
@@ -110,6 +154,33 @@ pub fn keyword_list(words: &[String]) -> Payload {
     payload::keyword_list(&words.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
+/// Returns whether actions accumulate behind an open run. A backfill is meant to wait in the buffer, so a manual action
+/// counts only if it became due after the latest start.
+fn is_backed_up(head: &ScheduleHead) -> bool {
+    let has_run = !head.running.is_empty() || head.starting.iter().any(|start| !start.overlapping);
+    let last_start = head.recent_actions.last().and_then(|action| action.actual_time.as_ref()).map_or(i64::MAX, nanos);
+    let counts =
+        |action: &&ScheduleBuffered| !action.manual || action.actual_time.is_some_and(|at| nanos(&at) >= last_start);
+    has_run && head.buffered.iter().filter(counts).nth(WAITING_ACTIONS_MIN - 1).is_some()
+}
+
+/// Returns the reasons that follow from the run's [`StuckState`].
+fn of_state(run: &Run) -> impl Iterator<Item = String> {
+    failed_runs::reason(run).into_iter().chain(local_activity::reasons(run)).chain(messages::reasons(run))
+}
+
+fn workflow_type(run: &Run) -> &str {
+    run.started.workflow_type.as_ref().map_or("", |known| &known.name)
+}
+
+/// Code that polls by failing marks its failures as benign.
+fn is_benign(failure: &Failure) -> bool {
+    matches!(
+        &failure.failure_info,
+        Some(FailureInfo::ApplicationFailureInfo(info)) if info.category() == ApplicationErrorCategory::Benign
+    )
+}
+
 /// Takes the cause from the first attempt, because SDKs let the later attempts of a failing task time out.
 fn of_workflow_task(run: &Run) -> Option<String> {
     if run.head.workflow_task_problems < FAILURES_MIN {
@@ -121,7 +192,7 @@ fn of_workflow_task(run: &Run) -> Option<String> {
         last if last.starts_with("category=WorkflowTaskTimedOut") => "WorkflowTaskTimingOut",
         _ => "WorkflowTaskFailing",
     };
-    Some(format!("{cause}:{}", run.started.workflow_type.as_ref().map_or("", |known| &known.name)))
+    Some(format!("{cause}:{}", workflow_type(run)))
 }
 
 fn is_of_workflow_task(reason: &str) -> bool {
@@ -133,14 +204,9 @@ fn of_activity(activity: &Activity) -> Option<String> {
         return Some(format!("ActivityPaused:{}", activity.activity_type));
     }
     let failure = activity.last_failure.as_ref().filter(|_| activity.attempt > FAILURES_MIN)?;
-    // An activity that polls by failing marks its failures as benign.
-    let is_benign = matches!(
-        &failure.failure_info,
-        Some(FailureInfo::ApplicationFailureInfo(info)) if info.category() == ApplicationErrorCategory::Benign
-    );
     let heartbeats = activity.started_time.as_ref().zip(activity.last_heartbeat_time.as_ref());
     let has_recovered = heartbeats.is_some_and(|(start, last)| nanos(last) - nanos(start) >= RECOVERED_AFTER);
-    (!is_benign && !has_recovered).then(|| format!("ActivityFailing:{}", activity.activity_type))
+    (!is_benign(failure) && !has_recovered).then(|| format!("ActivityFailing:{}", activity.activity_type))
 }
 
 /// Returns the reason of a Nexus operation whose start or cancellation is being retried.

@@ -3,7 +3,8 @@
 //! # Contract
 //! A failed check returns the message for the caller. A request handler turns it into `INVALID_ARGUMENT`; a command
 //! handler fails the workflow task with it. Sizes are encoded sizes in bytes. Checks that fill in defaults return a
-//! completed copy, unless their argument is mutable.
+//! completed copy, unless their argument is mutable. The message for a configurable limit is Temporal's, followed by
+//! the name of the setting.
 
 pub(crate) mod activity;
 pub mod activity_command;
@@ -33,8 +34,8 @@ use prost_types::Duration;
 use crate::context::Limits;
 
 /// Temporal's message for a payload above `limit.blobSize.error`.
-pub const BLOB_TOO_LARGE: &str = "Blob data size exceeds limit.";
-pub(crate) const MEMO_TOO_LARGE: &str = "Memo size exceeds limit.";
+pub const BLOB_TOO_LARGE: &str = "Blob data size exceeds limit. (setting: limit.blobSize.error)";
+pub(crate) const MEMO_TOO_LARGE: &str = "Memo size exceeds limit. (setting: limit.memoSize.error)";
 
 /// Durations are capped at 100 years.
 const DURATION_SECONDS_MAX: i64 = 100 * 365 * 24 * 3600;
@@ -66,7 +67,11 @@ pub(crate) fn unreserved_workflow_id(workflow_id: &str) -> Result<(), String> {
 /// # Errors
 /// The value is longer than `limit.maxIDLength`.
 pub fn length(value: &str, what: &str, limits: &Limits) -> Result<(), String> {
-    if value.len() > limits.id_bytes_max { Err(format!("{what} length exceeds limit.")) } else { Ok(()) }
+    if value.len() > limits.id_bytes_max {
+        Err(format!("{what} length exceeds limit. (setting: limit.maxIDLength)"))
+    } else {
+        Ok(())
+    }
 }
 
 /// Checks an update request, and returns it.
@@ -99,7 +104,10 @@ pub(crate) fn serialization_context(
     let Some(PropagatedSerializationContext { endpoint, service, operation }) = context else { return Ok(()) };
     let limit = limits.id_bytes_max.max(limits.nexus.service_bytes_max).max(limits.nexus.operation_bytes_max);
     if [endpoint, service, operation].iter().any(|name| name.len() > limit) {
-        return Err(format!("propagated_nexus_serialization_context has a name of more than {limit} bytes"));
+        return Err(format!(
+            "propagated_nexus_serialization_context has a name of more than {limit} bytes \
+             (setting: limit.maxIDLength)"
+        ));
     }
     Ok(())
 }
@@ -169,7 +177,7 @@ pub fn internal_queue_access(name: &str, parent: &str) -> Result<(), String> {
     Err(format!("cannot use internal per-namespace task queue:{name}{suffix}"))
 }
 
-const QUEUE_TOO_LONG: &str = "taskQueue length exceeds limit";
+const QUEUE_TOO_LONG: &str = "taskQueue length exceeds limit (setting: limit.maxIDLength)";
 
 fn queue_name(name: &str, limits: &Limits) -> Result<(), String> {
     const RESERVED: &str = "/_sys/";
@@ -185,12 +193,15 @@ fn queue_name(name: &str, limits: &Limits) -> Result<(), String> {
 /// Checks the sizes of a user metadata's summary and details.
 pub(crate) fn user_metadata(metadata: Option<&UserMetadata>, limits: &Limits) -> Result<(), String> {
     let Some(UserMetadata { summary, details }) = metadata else { return Ok(()) };
-    for (name, payload, limit) in
-        [("summary", summary, limits.summary_bytes_max), ("details", details, limits.details_bytes_max)]
-    {
+    for (name, payload, limit, setting) in [
+        ("summary", summary, limits.summary_bytes_max, "limit.userMetadataSummarySize"),
+        ("details", details, limits.details_bytes_max, "limit.userMetadataDetailsSize"),
+    ] {
         let bytes = payload.as_ref().map_or(0, Message::encoded_len);
         if bytes > limit {
-            return Err(format!("user_metadata.{name} exceeds size limit. Length={bytes} Limit={limit}"));
+            return Err(format!(
+                "user_metadata.{name} exceeds size limit. Length={bytes} Limit={limit} (setting: {setting})"
+            ));
         }
     }
     Ok(())
@@ -201,7 +212,9 @@ pub(crate) fn versioning_override(wanted: Option<&VersioningOverride>, limits: &
     // SDKs send the same version in several fields, so allow for four ids.
     let (bytes, limit) = (encoded_len(wanted), limits.id_bytes_max.saturating_mul(4));
     if bytes > limit {
-        return Err(format!("VersioningOverride exceeds size limit. Length={bytes} Limit={limit}"));
+        return Err(format!(
+            "VersioningOverride exceeds size limit. Length={bytes} Limit={limit} (setting: limit.maxIDLength)"
+        ));
     }
     Ok(())
 }
@@ -244,12 +257,19 @@ pub(crate) fn encoded_len<M: Message>(message: Option<&M>) -> usize {
 /// Checks the number of links, and the size and required fields of each.
 pub(crate) fn links(links: &[Link], limits: &Limits) -> Result<(), String> {
     if links.len() > limits.links_max {
-        return Err(format!("cannot attach more than {} links per request, got {}", limits.links_max, links.len()));
+        return Err(format!(
+            "cannot attach more than {} links per request, got {} (setting: frontend.maxlinksPerRequest)",
+            limits.links_max,
+            links.len()
+        ));
     }
     for link in links {
         let bytes = link.encoded_len();
         if bytes > limits.link_bytes_max {
-            return Err(format!("link exceeds allowed size of {}, got {bytes}", limits.link_bytes_max));
+            return Err(format!(
+                "link exceeds allowed size of {}, got {bytes} (setting: frontend.linkMaxSize)",
+                limits.link_bytes_max
+            ));
         }
         link_variant(link)?;
     }
@@ -336,7 +356,8 @@ mod tests {
         assert_eq!(links(&vec![good.clone(); 10], &limits), Ok(()));
         assert_eq!(
             links(&vec![good; 11], &limits),
-            Err("cannot attach more than 10 links per request, got 11".to_string())
+            Err("cannot attach more than 10 links per request, got 11 (setting: frontend.maxlinksPerRequest)"
+                .to_string())
         );
         let nameless = link::WorkflowEvent { run_id: String::new(), ..event };
         let nameless = Link { variant: Some(link::Variant::WorkflowEvent(nameless)) };

@@ -16,16 +16,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use bristlecone_base::retry::{RetryPolicy, is_transient};
 use bristlecone_base::tls::client::ApiChannel;
 use bristlecone_proto::admin::{
     RecreateNamespaceRequest, RecreateNamespaceResponse, RestoreEntityRequest, RestoreEntityResponse,
 };
 use bristlecone_proto::entity::{Import, ImportRun, RunState, import};
+use bristlecone_proto::google::rpc;
 use bristlecone_proto::grpc::{AdminServiceClient, WorkflowServiceClient};
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::enums::v1::ResourceExhaustedCause;
+use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
@@ -87,6 +90,8 @@ enum NotRestored {
     Existed,
     /// Only this run or schedule has failed, and the restore continues.
     Failed(String),
+    /// A quota or a full disk ends the restore.
+    NoRoom(String),
     Fatal(anyhow::Error),
 }
 
@@ -97,6 +102,8 @@ struct Upload<'a> {
     import_id: u64,
     chunk: ImportRun,
     chunk_bytes: usize,
+    /// The bytes of events that have not been pushed yet, or 0 if the source does not know them.
+    expected_bytes: i64,
     next_event_id: i64,
     /// The events of earlier chunks that initiate a request to another workflow which is still unanswered.
     pending: Vec<HistoryEvent>,
@@ -169,7 +176,7 @@ impl<'a> Restorer<'a> {
                     Ok(state) => upload.finish(state).await,
                     Err(reason) => Err(reason),
                 };
-                if matches!(result, Err(NotRestored::Failed(_))) {
+                if matches!(result, Err(NotRestored::Failed(_) | NotRestored::NoRoom(_))) {
                     upload.discard().await;
                 }
                 self.observe(&subject, result)?;
@@ -187,6 +194,7 @@ impl<'a> Restorer<'a> {
             import_id: self.new_import_id(),
             chunk: ImportRun { run_id, ..ImportRun::default() },
             chunk_bytes: 0,
+            expected_bytes: 0,
             next_event_id: 1,
             pending: Vec::new(),
             children: BTreeMap::new(),
@@ -202,6 +210,7 @@ impl<'a> Restorer<'a> {
             Ok(()) => Outcome::Restored,
             Err(NotRestored::Existed) => Outcome::Existed,
             Err(NotRestored::Failed(reason)) => Outcome::Failed(reason),
+            Err(NotRestored::NoRoom(reason)) => bail!("cannot restore {subject}: {reason}; then run the command again"),
             Err(NotRestored::Fatal(error)) => return Err(error.context(format!("cannot restore {subject}"))),
         };
         (self.observer)(subject, outcome);
@@ -244,6 +253,7 @@ impl From<Status> for NotRestored {
             Code::InvalidArgument | Code::AlreadyExists | Code::FailedPrecondition => {
                 Self::Failed(status.message().to_owned())
             }
+            _ if is_no_room(&status) => Self::NoRoom(status.message().to_owned()),
             _ => Self::Fatal(anyhow!("{}; run the command again to continue", status.message())),
         }
     }
@@ -256,14 +266,15 @@ impl Upload<'_> {
         if self.chunk_bytes > 0 && self.chunk_bytes + bytes > CHUNK_BYTES {
             let batches = std::mem::take(&mut self.chunk.batches);
             self.pending.extend(batches.iter().flat_map(|batch| &batch.events).cloned());
-            let ids =
-                self.send(ImportRun { run_id: self.chunk.run_id.clone(), batches, ..ImportRun::default() }).await?;
+            let (run_id, expected_bytes) = (self.chunk.run_id.clone(), self.expected_bytes);
+            let ids = self.send(ImportRun { run_id, batches, expected_bytes, ..ImportRun::default() }).await?;
             self.pending.retain(|event| ids.binary_search(&event.event_id).is_ok());
             self.chunk_bytes = 0;
         }
         batch.events.iter_mut().for_each(|event| self.rename_and_track_children(event));
         self.next_event_id += batch.events.len() as i64;
         self.chunk_bytes += bytes;
+        self.expected_bytes = (self.expected_bytes - bytes as i64).max(0);
         self.chunk.batches.push(batch);
         Ok(())
     }
@@ -289,6 +300,7 @@ impl Upload<'_> {
             batches: std::mem::take(&mut self.chunk.batches),
             state: Some(state),
             pending_events: std::mem::take(&mut self.pending),
+            expected_bytes: 0,
         };
         self.send(last).await.map(drop)
     }
@@ -357,5 +369,14 @@ impl std::fmt::Debug for Restorer<'_> {
 }
 
 async fn retry<T>(call: impl AsyncFn() -> Result<Response<T>, Status>) -> Result<T, Status> {
-    RETRY.begin().run(|| call(), is_transient).await.map(Response::into_inner)
+    let is_retried = |status: &Status| is_transient(status) && !is_no_room(status);
+    RETRY.begin().run(|| call(), is_retried).await.map(Response::into_inner)
+}
+
+/// Returns whether a quota or a full disk has rejected a call. No other limit of these calls has the same causes.
+fn is_no_room(status: &Status) -> bool {
+    let detail = rpc::Status::decode(status.details()).ok().and_then(|status| status.details.into_iter().next());
+    let failure = detail.and_then(|detail| ResourceExhaustedFailure::decode(&detail.value[..]).ok());
+    let causes = [ResourceExhaustedCause::PersistenceStorageLimit, ResourceExhaustedCause::ConcurrentLimit];
+    status.code() == Code::ResourceExhausted && failure.is_some_and(|failure| causes.contains(&failure.cause()))
 }

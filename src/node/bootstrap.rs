@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_proto::node::{BootstrapSettings, JoinReply, meta_call};
-use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity, RestoredData};
+use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity, Restore, RestoredData};
 use bristlecone_raft::Groups;
 use bristlecone_storage::log::Log;
 use bristlecone_transport::Peers;
@@ -143,7 +143,13 @@ fn new_identity(cluster: Cluster, me: &Member, founding: Option<Founding>) -> No
         node_id: me.node_id,
         node_name: me.name.clone(),
         token_key: cluster.token_key,
-        timeline: cluster.restore.map_or(0, |restore| restore.timeline),
+        timeline: cluster.restore.as_ref().map_or(0, |restore| restore.timeline),
+        origin: cluster.restore.map(|Restore { source_cluster_id, point_id, is_clone, .. }| Restore {
+            source_cluster_id,
+            point_id,
+            is_clone,
+            ..Restore::default()
+        }),
         founding,
         ..NodeIdentity::default()
     }

@@ -39,14 +39,16 @@ pub(super) fn new_guard(
     config: &NodeConfig,
     mapper: Option<Arc<dyn ClaimMapper>>,
     clock: Arc<dyn Clock>,
+    tasks: &Tasks,
 ) -> anyhow::Result<Arc<Guard>> {
     let options = &config.auth;
     let authorizer =
         options.is_enabled().then(|| options.authorizer.clone().unwrap_or_else(|| Arc::new(DefaultAuthorizer)));
-    let is_audited = options.is_enabled() || options.audit_log.is_some();
-    let audit = is_audited.then(|| AuditLog::open(options.audit_log.as_deref(), clock)).transpose()?;
+    let destination = options.audit_destination(config.data_dir.as_deref());
+    let audit = options.is_audited().then(|| AuditLog::open(destination.as_ref(), clock).map(Arc::new)).transpose()?;
     if let Some(audit) = &audit {
         audit.set_node(&config.node_name);
+        tasks.spawn(Arc::clone(audit).run_upkeep());
     }
     let mapper = mapper.map(|inner| match options.claim_mapper_wrapper.clone() {
         Some(wrapper) => Arc::new(Wrapped { wrapper, inner }),

@@ -308,8 +308,18 @@ impl DataDir {
             }
             let is_own = |name: &str| {
                 let stem = name.split('.').next().unwrap_or_default();
-                let others =
-                    ["", "lost+found", "LOCK", "log", "state", "snapshots", "ballast", PROMISE_FILE, KEYRING_FILE];
+                let others = [
+                    "",
+                    "lost+found",
+                    "LOCK",
+                    "log",
+                    "state",
+                    "snapshots",
+                    "ballast",
+                    "audit",
+                    PROMISE_FILE,
+                    KEYRING_FILE,
+                ];
                 others.contains(&stem) || MARKERS.contains(&stem) || name == "restored.new"
             };
             if let Some(name) = self.list(&self.dir)?.iter().find(|name| !is_own(name)) {
@@ -654,5 +664,42 @@ mod tests {
             assert_eq!(dir.join_key().expect("written"), first);
         }
         assert!(dir.prepare(&Role::Restart, "").expect_err("empty").to_string().contains("--bootstrap"));
+    }
+
+    /// Durably creates an empty file below the data directory.
+    fn plant(vfs: &ModelVfs, name: &str) -> PathBuf {
+        let path = Path::new("/data").join(name);
+        vfs.create_dir_all(path.parent().unwrap()).unwrap();
+        vfs.open(&path, Open::CreateNew).unwrap();
+        vfs.sync_dir(path.parent().unwrap()).unwrap();
+        path
+    }
+
+    #[test]
+    fn a_restore_deletes_nothing_of_a_node_that_has_lost_its_identity_file() {
+        for (name, reason) in [("state/CURRENT", "holds data"), ("log.mark", "is left from"), ("notes", "not empty")] {
+            let (vfs, dir) = directory();
+            let path = plant(&vfs, name);
+            let error = dir.begin_restore(&RestoredData::default()).expect_err(name).to_string();
+            assert!(error.contains(reason) && vfs.exists(&path).unwrap(), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_unfinished_restore_founds_no_cluster() {
+        let (_, dir) = directory();
+        dir.begin_restore(&RestoredData { feature_level: FeatureLevels::SUPPORTED.min, ..Default::default() }).unwrap();
+        assert!(dir.prepare(&bootstrap_role(), "").unwrap_err().to_string().contains("did not finish"));
+    }
+
+    #[test]
+    fn a_power_cut_brings_back_no_discarded_file() {
+        let (vfs, dir) = directory();
+        let paths = ["state/CURRENT", "log.mark", "state/.foreign"].map(|name| plant(&vfs, name));
+        dir.discard_first_start().unwrap();
+        for disk in (0..16).map(|seed| vfs.fork(seed)) {
+            disk.crash();
+            assert_eq!(paths.each_ref().map(|path| disk.exists(path).unwrap()), [false, false, true]);
+        }
     }
 }

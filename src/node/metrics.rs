@@ -19,6 +19,8 @@ use bristlecone_base::listen::FileBudget;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::prometheus::{self, Recorder, SampledGauges};
 use bristlecone_base::tls::Listener;
+use bristlecone_engine::metadata::api_keys::{self, KeyState};
+use bristlecone_machine::time::{RealTime, nanos};
 use bristlecone_storage::runtime::{Clock, Tasks, interval};
 use metrics::gauge;
 
@@ -127,6 +129,7 @@ async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, t
             gauge!("memory_resident_bytes").set(node.memory_bytes as f64);
             gauge!("parked_polls").set(node.polls as f64);
         }
+        publish_api_keys(&node);
         gauge!("outbound_circuits_open").set(node.shard_context.open_circuits.count() as f64);
         node.shard_context.memory.publish();
         let node = Arc::clone(&node);
@@ -144,6 +147,14 @@ async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, t
     }
 }
 
+fn publish_api_keys(node: &ReconcilerContext) {
+    let (view, now) = (node.meta.view(), node.clocks.wall());
+    let keys = api_keys::expiring(&view, now);
+    let active = keys.iter().filter(|key| KeyState::of(key, now) == KeyState::Active).count();
+    gauge!("api_keys_expiring").set(active as f64);
+    gauge!("api_keys_expired").set((keys.len() - active) as f64);
+}
+
 fn sample_namespaces(gauges: &mut SampledGauges, node: &ReconcilerContext) {
     let view = node.meta.view();
     for namespace in view.namespaces().filter(|entry| !entry.is_deleted()).take(ANNOUNCED_NAMESPACES_MAX) {
@@ -157,6 +168,17 @@ fn sample_namespaces(gauges: &mut SampledGauges, node: &ReconcilerContext) {
         ];
         for (name, value) in values.into_iter().filter(|(_, value)| *value != i64::MAX) {
             gauges.max(&namespace.metrics, name, [&[], &[]], value as f64);
+        }
+    }
+    let now = node.clocks.wall();
+    for namespace in view.namespaces().filter(|entry| !entry.is_deleted()) {
+        if let Some(until) = namespace.for_machine.grace_at(RealTime(now)).and_then(|grace| grace.until) {
+            gauges.max(
+                &namespace.metrics,
+                "retention_grace_seconds",
+                [&[], &[]],
+                ((nanos(&until) - now) as f64 / 1e9).ceil(),
+            );
         }
     }
     archival::sample(gauges, &node.shards, &view);

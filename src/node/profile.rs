@@ -68,7 +68,7 @@ impl NodeConfig {
             shared("node-tls", node_tls),
             shared("auth-config", on_or_off(self.auth.config.is_some())),
             shared("admin-key-file", on_or_off(self.auth.admin_key_file.is_some())),
-            shared("audit-log", on_or_off(self.auth.audit_log.is_some())),
+            shared("audit-log", on_or_off(self.auth.audit_destination(self.data_dir.as_deref()).is_some())),
         ]
     }
 

@@ -397,7 +397,8 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
             Err(rejection) => {
                 tracing::debug!(reason = rejection.message, "failed to register this node's address; will retry");
                 let request = || {
-                    let call = MetaCall { kind: Some(meta_call::Kind::UpdateMember(member.clone())) };
+                    let call =
+                        MetaCall { kind: Some(meta_call::Kind::UpdateMember(member.clone())), ..MetaCall::default() };
                     Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Meta(call)) }
                 };
                 // If this node has moved, the leader cannot reach it, so this node does not learn who the leader is.

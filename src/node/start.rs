@@ -238,6 +238,7 @@ fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::
     let render_metrics = if config.metrics_listen.is_some() { metrics::render } else { || None };
     let running = Running { dynamic: Arc::clone(dynamic), tls: ports.api_tls(), render_metrics };
     wiring::Foundation {
+        is_new: member.startup.is_new,
         inspector: Arc::new(Inspector::new(config.profile(), Some(running), env.tasks.clone())),
         info: NodeInfo {
             node_id: identity.node_id,

@@ -47,6 +47,8 @@ const ENTITIES_MAX: usize = 8_000;
 /// The resources that startup has opened by the time the components can be constructed.
 pub(super) struct Foundation {
     pub info: NodeInfo,
+    /// Whether this is the node's first start.
+    pub is_new: bool,
     pub inspector: Arc<Inspector>,
     pub tokens: Arc<Tokens>,
     pub guard: Arc<Guard>,
@@ -93,7 +95,8 @@ struct Clients {
 pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Components {
     let (me, clocks) = (base.info.node_id, &base.sensors.clocks);
     let group = base.groups.group(META_GROUP).expect("startup has opened the metadata group");
-    let (meta, meta_actor) = Meta::new(me, group, base.view.clone(), base.peers.clone(), env.clock.clone());
+    let (meta, meta_actor) =
+        Meta::new(me, group, base.view.clone(), base.peers.clone(), env.clock.clone(), base.dynamic.clone());
     let read_failures = ReadFailures::new(base.fatal.clone());
     let clients = clients(config, env, base, meta, read_failures.clone());
     let Clients { meta, shards, queues, router, dispatcher, visibility, namespace_data, .. } = &clients;
@@ -148,8 +151,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
     );
     let (shard_context, archiver, outbound) = shard_context(config, env, base, &clients, read_failures);
     let frontend = frontend(env, base, &clients, admin.clone(), shard_context.test_clock.clone());
-    let deletion =
-        NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
+    let deletion = NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), clocks.clone());
     let counting = WorkflowCounting::new(router.clone(), namespace_data.clone(), visibility.clone());
     let jobs = [
         ("namespace deletion", meta.jobs().run(deletion)),
@@ -201,7 +203,10 @@ fn clients(config: &NodeConfig, env: &Env, base: &Foundation, meta: Meta, read_f
         env.tasks.clone(),
     );
     let visibility = Arc::new(VisibilityClient::new(router.clone(), store.clone(), memory.clone()));
-    let workers = Arc::new(WorkerRegistry::new(meta.clone(), queues.clone(), memory.workers.clone()));
+    let workers = WorkerRegistry::new(meta.clone(), queues.clone(), memory.workers.clone());
+    // The nodes of a restored cluster are new, but its workers are not.
+    let is_fresh = base.is_new && meta.view().cluster.restore.is_none();
+    let workers = Arc::new(if is_fresh { workers } else { workers.after_restart() });
     let namespace_data = Arc::new(NamespaceData::new(router.clone(), store.clone(), queues.clone(), workers.clone()));
     let archive_locations = Arc::new(ArchiveLocations::new(
         config.archival.clone(),
@@ -253,6 +258,7 @@ fn shard_context(
 ) -> (Arc<ShardContext>, BoxFuture<'static, ()>, BoxFuture<'static, ()>) {
     let Clients { meta, shards, router, dispatcher, .. } = clients;
     let Sensors { clocks, quotas, statistics, .. } = &base.sensors;
+    quotas.follow(base.view.clone());
     let test_clock =
         config.test_service.map(|start| Arc::new(TestClock::new(clocks.clone(), start == TestService::Locked)));
     let (new_epochs, epochs) = mpsc::unbounded_channel();
@@ -271,6 +277,7 @@ fn shard_context(
         cluster: ShardSender::new(router.clone(), clients.history.clone(), dispatcher.clone()),
         entities_max: ENTITIES_MAX,
         memory: base.memory.clone(),
+        audit: base.guard.audit.clone().map(|log| log as _),
         quotas: quotas.clone(),
         read_failures,
         statistics: statistics.clone(),

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::{activity, nexus, start_queue, stuck};
+use bristlecone_machine::{activity, nexus, schedule, start_queue, stuck};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
 use super::FilterError;
+use super::suggest::suggestion;
 
 /// A search attribute that a filter refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +19,7 @@ pub struct Attribute {
 }
 
 /// Attributes that the server derives from the execution itself. Users cannot set them.
-pub const SYSTEM: [(&str, Kind); 17] = [
+pub const SYSTEM: [(&str, Kind); 18] = [
     ("WorkflowId", Kind::Keyword),
     ("RunId", Kind::Keyword),
     ("WorkflowType", Kind::Keyword),
@@ -36,6 +37,7 @@ pub const SYSTEM: [(&str, Kind); 17] = [
     ("RootWorkflowId", Kind::Keyword),
     ("RootRunId", Kind::Keyword),
     ("TemporalPriorityKey", Kind::Int),
+    ("TemporalFairnessKey", Kind::Keyword),
 ];
 
 /// Attributes that the server or the SDKs define. They are stored with an execution's custom search attributes.
@@ -64,9 +66,25 @@ pub const STUCK: &str = stuck::ATTRIBUTE;
 /// Attribute that names the queues on which a run has a waiting task, as `WorkflowTask:QUEUE` or `Activity:QUEUE`. It
 /// is not stored: a search adds it to the records that it tests.
 pub const WAITING_FOR: &str = "BristleconeWaitingFor";
+/// Attribute with those values of [`WAITING_FOR`] whose tasks go to a version, or to unversioned code, that is known to
+/// have no worker. No record has it: see [`crate::Filter::with_unserved`].
+pub const NO_WORKER: &str = "BristleconeNoWorker";
 /// Attributes that Temporal does not have. The RPCs that list search attributes leave them out.
-const EXTENSIONS: [(&str, Kind); 3] =
-    [(STUCK, Kind::KeywordList), (WAITING_FOR, Kind::KeywordList), (start_queue::WAITS_ATTRIBUTE, Kind::Bool)];
+const EXTENSIONS: [(&str, Kind); 4] = [
+    (STUCK, Kind::KeywordList),
+    (WAITING_FOR, Kind::KeywordList),
+    (NO_WORKER, Kind::KeywordList),
+    (start_queue::WAITS_ATTRIBUTE, Kind::Bool),
+];
+
+/// Attributes that only schedules have. As in Temporal, the RPCs that list search attributes leave them out.
+const OF_SCHEDULES: [(&str, Kind); 5] = [
+    (schedule::NEXT_ACTION_TIME, Kind::Datetime),
+    (schedule::IDLE_CLOSE_TIME, Kind::Datetime),
+    (schedule::RUNNING_WORKFLOWS, Kind::Int),
+    (schedule::BUFFERED_STARTS, Kind::Int),
+    (schedule::PARTIAL_SPEC, Kind::Int),
+];
 
 /// Attribute that marks internal executions, such as schedules and batch jobs. They are hidden from queries that do not
 /// mention it.
@@ -110,7 +128,8 @@ const RESERVED: [&str; 4] = ["NamespaceId", "MemoEncoding", "Memo", "VisibilityT
 
 /// Returns the type of a built-in (system or predefined) attribute, or `None` for any other name.
 pub fn type_of(name: &str) -> Option<Kind> {
-    SYSTEM.iter().chain(&PREDEFINED).chain(&EXTENSIONS).find(|(known, _)| *known == name).map(|(_, kind)| *kind)
+    let mut all = SYSTEM.iter().chain(&PREDEFINED).chain(&EXTENSIONS).chain(&OF_SCHEDULES);
+    all.find(|(known, _)| *known == name).map(|(_, kind)| *kind)
 }
 
 /// Returns whether `name` is reserved, so that it cannot be used for a custom search attribute.
@@ -141,7 +160,24 @@ impl Names<'_> {
             }
             Self::Typed => typed_attribute(name),
         };
-        found.ok_or_else(|| FilterError::Invalid(format!("column name '{name}' is not a valid search attribute")))
+        found.ok_or_else(|| {
+            let hint = suggestion(name, &self.known());
+            FilterError::Invalid(format!("column name '{name}' is not a valid search attribute{hint}"))
+        })
+    }
+
+    /// Returns the names to suggest, the most likely first.
+    fn known(&self) -> Vec<&str> {
+        let (own, custom): (&[&str], _) = match self {
+            Self::Namespace(custom) => (&[], custom),
+            Self::Standalone(Standalone::Activities, custom) => (&["ActivityId", "ActivityType"], custom),
+            Self::Standalone(Standalone::NexusOperations, custom) => {
+                (&["OperationId", "Endpoint", "Service", "Operation", "RequestId"], custom)
+            }
+            Self::Typed => return Vec::new(),
+        };
+        let builtin = SYSTEM.iter().chain(&EXTENSIONS).chain(&PREDEFINED).map(|(name, _)| *name);
+        own.iter().copied().chain(builtin).chain(custom.keys().map(String::as_str)).collect()
     }
 }
 

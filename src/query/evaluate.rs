@@ -119,7 +119,7 @@ impl Check {
 }
 
 /// Returns the execution's values for an attribute: none if it is unset, and possibly several for a list.
-fn values(name: &str, kind: Kind, execution: &Visibility) -> Vec<Value> {
+pub(super) fn values(name: &str, kind: Kind, execution: &Visibility) -> Vec<Value> {
     let closed = execution.close_time.is_some();
     let time = |time: Option<&prost_types::Timestamp>| time.map(|time| Value::Time(nanos(time).into()));
     let at_close = |value: i64| closed.then_some(Value::Int(value));
@@ -165,6 +165,7 @@ fn string_field<'a>(name: &str, execution: &'a Visibility) -> Option<&'a str> {
         "RunId" => &execution.run_id,
         "WorkflowType" => &execution.workflow_type,
         "TaskQueue" => &execution.task_queue,
+        "TemporalFairnessKey" => &execution.fairness_key,
         "ParentWorkflowId" => &execution.parent_workflow_id,
         "ParentRunId" => &execution.parent_run_id,
         // An execution without a parent is its own root.

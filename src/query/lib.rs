@@ -18,6 +18,8 @@ mod lex;
 mod memory;
 mod plan;
 mod resolve;
+mod rewrite;
+mod suggest;
 mod syntax;
 #[cfg(test)]
 mod tests;
@@ -30,13 +32,14 @@ use std::collections::BTreeMap;
 use bristlecone_proto::record::Visibility;
 
 pub use attribute::{
-    Attribute, NAMESPACE_DIVISION, PREDEFINED, STUCK, SYSTEM, Standalone, WAITING_FOR, is_reserved, type_of,
+    Attribute, NAMESPACE_DIVISION, NO_WORKER, PREDEFINED, STUCK, SYSTEM, Standalone, WAITING_FOR, is_reserved, type_of,
 };
 pub use bounds::{ALL_TIMES, Bounds, CLOSED_STATUSES, OPEN_STATUSES, Times, all_true, any_true, overlap};
 pub use evaluate::{index_value, system_values};
 pub use memory::parsing_bytes;
 pub use plan::{Access, INDEX_VERSION, Probe};
 pub use resolve::{Check, Condition, GroupBy, Order, Sort};
+pub use rewrite::{routed_value, split_routed_value};
 pub use syntax::{Expr, Literal, Operator, OrderBy, Query, Test};
 pub use text::{TextQuery, words};
 pub use time::parse_datetime;

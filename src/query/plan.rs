@@ -257,7 +257,8 @@ impl Attribute {
 fn index_version_of(name: &str) -> Option<u32> {
     match name {
         "RunId" | "StartTime" | "CloseTime" | "ExecutionStatus" => None,
-        "TaskQueue" | "ExecutionTime" | "ParentRunId" | "RootRunId" | "TemporalPriorityKey" => Some(1),
+        "TaskQueue" | "ExecutionTime" | "ParentRunId" | "RootRunId" => Some(1),
+        "TemporalPriorityKey" | "TemporalFairnessKey" => Some(1),
         "HistoryLength" | "ExecutionDuration" | "StateTransitionCount" | "HistorySizeBytes" => Some(1),
         _ => Some(0),
     }

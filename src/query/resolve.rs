@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
-use super::attribute::{Attribute, NAMESPACE_DIVISION, Names, STUCK, WAITING_FOR};
+use super::attribute::{Attribute, NAMESPACE_DIVISION, NO_WORKER, Names, STUCK, WAITING_FOR};
 use super::syntax::{Expr, Literal, Operator, Query, Test};
 use super::text::TextQuery;
 use super::value::{Value, value};
@@ -124,7 +124,7 @@ fn group_by(query: &Query, names: &Names<'_>) -> Result<Option<GroupBy>, FilterE
         [] => Ok(None),
         [name] if names.find(name)?.name == "ExecutionStatus" => Ok(Some(GroupBy::Status)),
         [name] if names.find(name)?.name == STUCK => Ok(Some(GroupBy::Stuck)),
-        [_] => error("'GROUP BY' clause is only supported for ExecutionStatus"),
+        [name] => error(&format!("'GROUP BY' clause is not supported for search attribute {name}")),
         _ => error("'GROUP BY' clause supports only a single field"),
     }
 }
@@ -136,8 +136,8 @@ fn order_by(query: &Query, names: &Names<'_>) -> Result<Vec<Sort>, FilterError> 
         if attribute.kind == Kind::Text {
             return Err(FilterError::NotSupported("unable to sort by search attribute type Text".into()));
         }
-        if attribute.name == WAITING_FOR {
-            return Err(FilterError::NotSupported(format!("unable to sort by {WAITING_FOR}")));
+        if attribute.name == WAITING_FOR || attribute.name == NO_WORKER {
+            return Err(FilterError::NotSupported(format!("unable to sort by {}", attribute.name)));
         }
         // A second key on the same attribute cannot break a tie.
         if sorts.iter().any(|sort| sort.attribute == attribute) {

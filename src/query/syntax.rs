@@ -172,6 +172,22 @@ impl Query {
         Self::parse_with_limits(text, &PREDICATE)
     }
 
+    /// Parses a user's query, and also returns its text up to the last token of the condition, and the text after that.
+    ///
+    /// # Errors
+    /// The same as for [`Query::parse`].
+    pub fn split(text: &str) -> Result<(Self, &str, &str), FilterError> {
+        let query = Self::parse(text)?;
+        let mut parser = Parser { tokens: tokenize(text, QUERY.tokens)?.into_iter(), depth_left: QUERY.depth };
+        let ends: Vec<usize> = parser.tokens.as_slice().iter().map(|(end, _)| end.query_chars).collect();
+        if query.condition.is_some() {
+            parser.expr()?;
+        }
+        let chars = ends.iter().rev().nth(parser.tokens.len()).copied().unwrap_or(0);
+        let (condition, rest) = text.split_at(text.char_indices().nth(chars).map_or(text.len(), |(at, _)| at));
+        Ok((query, condition.trim(), rest.trim()))
+    }
+
     /// Parses a printed filter.
     pub(super) fn parse_printed(text: &str) -> Result<Self, FilterError> {
         Self::parse_with_limits(text, &PRINTED)

@@ -275,7 +275,7 @@ fn errors_use_temporal_messages() {
         ("WorkflowId = 'x' LIMIT 5", "operation is not supported: 'LIMIT' clause"),
         (
             "GROUP BY WorkflowType",
-            "operation is not supported: 'GROUP BY' clause is only supported for ExecutionStatus",
+            "operation is not supported: 'GROUP BY' clause is not supported for search attribute WorkflowType",
         ),
         (
             "GROUP BY ExecutionStatus, WorkflowType",
@@ -572,4 +572,36 @@ proptest! {
         }
     }
 
+}
+
+#[test]
+fn errors_suggest_a_similar_name() {
+    for (query, suggested) in [
+        ("Status = 'Running'", "ExecutionStatus"),
+        ("workflow_id = 'a'", "WorkflowId"),
+        ("Type = 'a'", "WorkflowType"),
+        ("ORDER BY CustmerId", "CustomerId"),
+        ("ExecutionStatus='running'", "Running"),
+        ("ExecutionStatus IN ('Failed', 'TIMED_OUT')", "TimedOut"),
+        ("ExecutionStatus = 'Cancelled'", "Canceled"),
+    ] {
+        let error = Filter::parse(query, &custom()).expect_err(query).to_string();
+        assert!(error.ends_with(&format!("(did you mean '{suggested}'?)")), "{error}");
+    }
+}
+
+#[test]
+fn a_query_is_split_after_its_condition() {
+    for (query, condition, rest) in [
+        ("", "", ""),
+        ("order by A", "", "order by A"),
+        ("  A = 'é order by' # x\nOR B = 1; -- y", "A = 'é order by' # x\nOR B = 1", "; -- y"),
+        ("(A = 1)/* x */ORDER BY B", "(A = 1)", "/* x */ORDER BY B"),
+        ("A IS NULL GROUP BY B", "A IS NULL", "GROUP BY B"),
+    ] {
+        assert_eq!(Query::split(query).map(|(_, condition, rest)| (condition, rest)), Ok((condition, rest)));
+    }
+    for id in ["order-1", "#1", "--1", "//1", ";", "group"] {
+        assert!(Query::split(id).is_err(), "{id}");
+    }
 }

@@ -9,6 +9,7 @@ use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, Work
 
 use super::FilterError;
 use super::attribute::Attribute;
+use super::suggest::suggestion;
 use super::syntax::Literal;
 use bristlecone_base::duration::parse_duration;
 
@@ -135,7 +136,11 @@ fn status(literal: &Literal) -> Result<Value, FilterError> {
         Literal::Text(name) => statuses()
             .find(|status| status_name(*status) == *name || status.as_str_name() == name)
             .map(Value::Status)
-            .ok_or_else(|| invalid(format!("'{name}'"))),
+            .ok_or_else(|| {
+                let known: Vec<String> = statuses().map(status_name).collect();
+                let hint = suggestion(name, &known.iter().map(String::as_str).collect::<Vec<_>>());
+                invalid(format!("'{name}'{hint}"))
+            }),
         // A number that is not a status can still be the bound of a comparison.
         Literal::Int(number) => Ok(i32::try_from(*number)
             .ok()

@@ -46,11 +46,18 @@ SandboxRestrictions.default.passthrough_modules.update({"conftest", "harness"})
 
 def pytest_collection_modifyitems(items):
     """Enforces each test's timeout inside its event loop, so that its workers still shut down cleanly."""
+    items.sort(key=lambda item: not hasattr(item.obj, "runs_first"))
     for item in items:
         seconds = getattr(item.obj, "timeout_seconds", TEST_TIMEOUT)
         # pytest-timeout aborts the whole run, so it must fire after the test's own timeout and its teardown.
         item.add_marker(pytest.mark.timeout(seconds + SETTLE_TIMEOUT + 60))
         item.obj = with_timeout(item.obj, seconds)
+
+
+def before_restarts(test):
+    """Runs a test before those that restart nodes, after which missing workers are unknown for 90 s."""
+    test.runs_first = True
+    return test
 
 
 def with_timeout(test, seconds):

@@ -18,6 +18,7 @@ from test_examples import output_of, running
 
 SETTINGS = [
     'system.namespaceMinRetentionLocal="1s"',
+    'bristlecone.retentionGracePeriod="0s"',
     'history.retentionTimerJitterDuration="250ms"',
     'history.archivalProcessorArchiveDelay="100ms"',
 ]

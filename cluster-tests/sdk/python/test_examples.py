@@ -2,16 +2,22 @@
 
 import asyncio
 import contextlib
+import importlib
 import os
+import re
 import shutil
 import sys
 
 import pytest
+from temporalio.client import Client
+from temporalio.service import RetryConfig, RPCError
+from temporalio.worker import Worker
 
 from conftest import NODES, until
 from harness import PROGRAM, ROOT, start_dev_server
 
 EXAMPLES = ROOT / "docs" / "examples"
+AGENT_LIMITS = re.findall(r"--dynamic-config-value=\S+", (ROOT / "docs" / "use" / "ai-agents.md").read_text())
 
 
 @contextlib.asynccontextmanager
@@ -48,6 +54,41 @@ async def test_first_workflow():
     env = os.environ | {"TEMPORAL_ADDRESS": NODES[0]}
     async with running(sys.executable, EXAMPLES / "python" / "hello.py", env=env) as hello:
         assert await hello.stdout.readline() == b"Hello, Python!\n"
+
+
+async def test_agent_streams_its_answer_about_a_large_document():
+    async with await start_dev_server(dev_server_extra_args=AGENT_LIMITS) as server:
+        env = os.environ | {"TEMPORAL_ADDRESS": server.client.service_client.config.target_host}
+        async with running(sys.executable, EXAMPLES / "python" / "agent.py", env=env) as agent:
+            # The SDK also prints warnings about the payload's size.
+            output = (await agent.stdout.read()).decode()
+            assert output.count("The document has 3000000 characters.\n") == 25, output
+
+
+@pytest.mark.parametrize(("flags", "served"), [([], 10), (AGENT_LIMITS, 25)], ids=["default", "raised"])
+async def test_agent_subscribers_wait_or_are_told_the_setting(flags, served, monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLES / "python")
+    example = importlib.import_module("agent")
+    async with (
+        await start_dev_server(dev_server_extra_args=flags) as server,
+        Worker(server.client, task_queue="q", workflows=[example.Agent], activities=[example.answer]),
+    ):
+        address = server.client.service_client.config.target_host
+        client = await Client.connect(address, retry_config=RetryConfig(max_retries=1))
+        agent = await server.client.start_workflow(example.Agent.run, id="agent", task_queue="q")
+        subscribers = [asyncio.create_task(example.subscribe(client, agent.id)) for _ in range(25)]
+
+        async def all_wait_or_have_failed():
+            events = (await agent.fetch_history()).events
+            waiting = sum(event.HasField("workflow_execution_update_accepted_event_attributes") for event in events)
+            return waiting + sum(subscriber.done() for subscriber in subscribers) == 25
+
+        await until(all_wait_or_have_failed)
+        await agent.signal(example.Agent.ask, "four")
+        outcomes = await asyncio.gather(*subscribers, return_exceptions=True)
+        assert outcomes.count("The document has 4 characters.") == served, outcomes
+        errors = [outcome.message for outcome in outcomes if isinstance(outcome, RPCError)]
+        assert sum(error.endswith("(setting: history.maxInFlightUpdates)") for error in errors) == 25 - served, errors
 
 
 async def test_workflow_commands():

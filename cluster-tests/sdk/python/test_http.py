@@ -85,7 +85,12 @@ async def test_errors_have_the_status_and_body_of_temporal(client, name):
         (await call(DEFAULT, method="PUT"), 501, 12, "Method Not Allowed"),
         (await call(path, ""), 400, 3, "WorkflowType is not set on request."),
         (await call(path, {"nope": 1}), 400, 3, 'unknown field "nope"'),
-        (await call(path, "", Content_Length=str(5 << 20)), 400, 3, "http: request body too large"),
+        (
+            await call(path, "", Content_Length=str(5 << 20)),
+            400,
+            3,
+            "http: request body too large (setting: limit.blobSize.error)",
+        ),
         (await call(f"{DEFAULT}/workflows/%FF"), 400, 3, "type mismatch"),
         (await call(DEFAULT, Grpc_Timeout="soon"), 400, 3, "invalid grpc-timeout: soon"),
         (await call(DEFAULT, Grpc_Timeout="0n"), 504, 4, "context deadline exceeded"),

@@ -420,7 +420,10 @@ async def test_stops_a_running_batch(client, name):
     second = start_batch(
         client, f"{name}-2", visibility_query="WorkflowType='T'", termination_operation=BatchOperationTermination()
     )
-    assert await rpc_error(second) == (RPCStatusCode.RESOURCE_EXHAUSTED, "Max concurrent batch operations is reached")
+    assert await rpc_error(second) == (
+        RPCStatusCode.RESOURCE_EXHAUSTED,
+        "Max concurrent batch operations is reached (setting: frontend.MaxConcurrentBatchOperationPerNamespace)",
+    )
 
     async def is_in_progress():
         described = await describe_batch(client, name)

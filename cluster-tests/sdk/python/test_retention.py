@@ -73,7 +73,7 @@ async def test_each_run_is_kept_for_the_retention_of_its_own_outcome(name):
         left = await everything()
         assert len(left) == 12, left
         # An earlier run outlives the last one of its workflow id, and can still be reset.
-        await retention(client, "set", "completed=1s")
+        await retention(client, "set", "completed=1s", "--yes")
         left = [it for it in left if it[1] != "completed"]
         await until_equal(everything, left)
         assert await is_purged(client.get_workflow_handle("retried"))
@@ -87,7 +87,7 @@ async def test_each_run_is_kept_for_the_retention_of_its_own_outcome(name):
         outcomes = ["terminated", "continued-as-new", "canceled", "timed-out", "failed"]
         await retention(client, "set", "--default=1s", *(f"{outcome}=90d" for outcome in outcomes))
         for number, outcome in enumerate(outcomes):
-            await retention(client, *(("unset", outcome) if number % 2 else ("set", f"{outcome}=1s")))
+            await retention(client, *(("unset", outcome) if number % 2 else ("set", f"{outcome}=1s")), "--yes")
             left = [it for it in left if it[1] != outcome.replace("-", "_")]
             await until_equal(everything, left)
         assert left == [("continued", "running"), ("open", "running"), ("retried", "running")]

@@ -123,7 +123,12 @@ async def test_get_search_attributes_includes_system_and_preallocated_fields(cli
     "namespace, page_size, status, message",
     [
         ("default", 10, RPCStatusCode.INVALID_ARGUMENT, "Namespace is not configured for visibility archival."),
-        ("default", 10_001, RPCStatusCode.INVALID_ARGUMENT, "PageSize is larger than allowed 10000."),
+        (
+            "default",
+            10_001,
+            RPCStatusCode.INVALID_ARGUMENT,
+            "PageSize is larger than allowed 10000. (setting: frontend.visibilityArchivalQueryMaxPageSize)",
+        ),
         ("nowhere", 10, RPCStatusCode.NOT_FOUND, "Namespace nowhere is not found."),
     ],
 )

@@ -178,7 +178,7 @@ async def test_limits_batch_executions_and_fairness_weight_overrides(name):
 
 @pytest.mark.long(rotates=False)
 async def test_shorter_retention_applies_to_already_closed_workflows(name):
-    async with server("system.namespaceMinRetentionLocal=1s") as (client, _):
+    async with server("system.namespaceMinRetentionLocal=1s", "bristlecone.retentionGracePeriod=0s") as (client, _):
         await client.start_workflow("Idle", id="open", task_queue=name)
         closed = await client.start_workflow("Idle", id="closed", task_queue=name)
         await closed.terminate()

@@ -10,7 +10,7 @@ from temporalio.api.nexus.v1 import EndpointTarget
 from temporalio.worker import Worker
 
 import activities
-from conftest import NODES, make_worker, until
+from conftest import NODES, before_restarts, make_worker, until
 from harness import PROGRAM
 from test_archive import run
 from test_deployments import Api
@@ -78,6 +78,7 @@ async def schedule_activities(api, workflow_id, queue, count, **attributes):
     await api.call("respond_workflow_task_completed", task_token=task["task_token"], commands=commands)
 
 
+@before_restarts
 async def test_queues_with_tasks_or_pollers_are_listed_on_every_node(client, worker_client, name):
     for number in range(12):
         await client.start_workflow("Idle", id=f"{name}-{number}", task_queue=f"{name}/odrers")
@@ -130,6 +131,7 @@ async def test_a_backlog_drops_when_its_tasks_vanish_although_nobody_polls(clien
     await until_equal(read, 0, REPORT_SECONDS)
 
 
+@before_restarts
 async def test_each_version_has_exactly_its_own_backlog_under_a_ramp(client, name):
     api = Api(client, name)
     for build_id in "12":
@@ -172,7 +174,7 @@ async def test_each_version_has_exactly_its_own_backlog_under_a_ramp(client, nam
 async def test_the_list_stays_complete_while_each_node_fails(cluster, client, worker_client, name):
     for number in range(30):
         await client.start_workflow("Idle", id=f"{name}-{number}", task_queue=f"{name}/{number % 10}")
-    expected = {(str(number), "workflow"): ("no-worker", 3, 0) for number in range(10)}
+    expected = {(str(number), "workflow"): ("unknown", 3, 0) for number in range(10)}
     for node in (1, 2, 3):
         await asyncio.to_thread(cluster.kill, node)
         assert await states(f"{name}/", "--page-size=3", address=NODES[node % 3]) == expected

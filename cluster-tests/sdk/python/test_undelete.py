@@ -32,9 +32,11 @@ async def delete(client, namespace, seconds):
 async def undelete(namespace, verb="undelete"):
     """Runs `namespace undelete` and returns its error output, which is empty on success."""
     command = [PROGRAM, "namespace", verb, "--namespace", namespace, "--address", NODES[1]]
+    command += ["--yes"] if verb == "soft-delete" else []
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=30)
-    assert done.returncode == (1 if done.stderr else 0)
-    return done.stderr
+    errors = "\n".join(line for line in done.stderr.splitlines() if "This stops namespace" not in line)
+    assert done.returncode == (1 if errors else 0)
+    return errors
 
 
 async def test_undelete_restores_a_namespace_and_its_workflows(client, name):
@@ -128,7 +130,7 @@ async def test_the_admin_of_a_namespace_sees_and_undoes_its_soft_deletion(tmp_pa
             return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=30)
 
         key = (await run(root, "auth", "key", "create", "team", "--role=admin", "--namespace=default")).stdout.strip()
-        (await run(key, "namespace", "soft-delete", "--namespace=default")).check_returncode()
+        (await run(key, "namespace", "soft-delete", "--namespace=default", "--yes")).check_returncode()
         for command in ["task-queue"], ["workflow", "limit"]:
             assert "SoftDeleted" in (await run(key, *command, "list")).stderr
         (await run(key, "namespace", "undelete", "--namespace=default")).check_returncode()

@@ -25,7 +25,7 @@ from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from conftest import NODES, until
-from harness import PROGRAM, free_port, launch_environment
+from harness import IS_FULL, PROGRAM, DevServer, free_port, launch_environment
 from test_settings import counter
 
 QUEUE = "limited"
@@ -229,7 +229,7 @@ async def test_starts_wait_in_order_and_every_ending_frees_a_permit(shop):
     await shop.expect("f g unlimited", "")
 
 
-async def test_a_waiting_run_keeps_its_messages_and_can_be_ended_at_once(shop):
+async def test_a_waiting_run_keeps_its_messages_and_can_be_terminated_at_once(shop):
     await shop.set("--type=Export", "--max=0")
     await shop.start("signaled", "asked", "canceled", "terminated")
     await shop.start("patient", run_timeout=timedelta(seconds=1))
@@ -238,16 +238,44 @@ async def test_a_waiting_run_keeps_its_messages_and_can_be_ended_at_once(shop):
     answers = asyncio.gather(shop["asked"].execute_update("ping"), shop["asked"].query("state"))
     await shop["canceled"].cancel()
     await shop["terminated"].terminate()
-    assert isinstance(await failure_of(shop["canceled"]), CancelledError)
     assert isinstance(await failure_of(shop["expired"]), TimeoutError)
-    await shop.expect("", "signaled asked patient")
-    await until(lambda: shop.counts(running=0, waiting=3))
+    await shop.expect("", "signaled asked canceled patient")
+    await until(lambda: shop.counts(running=0, waiting=4))
     assert not answers.done() and not await shop.has_had_a_task("canceled")
 
     await shop.set("--type=Export", "--max=3")
     await shop["signaled"].result()
     assert await answers == ["pong", "begun"]
     assert isinstance(await failure_of(shop["patient"]), TimeoutError)
+    assert isinstance(await failure_of(shop["canceled"]), CancelledError)
+    assert await shop.has_had_a_task("canceled")
+
+
+async def test_a_key_with_room_begins_however_many_keys_are_at_their_limit():
+    keys = 100_000 if IS_FULL else 1_100
+    async with DevServer("--headless") as server:
+        shop = Shop(await Client.connect(server.address))
+        await shop.set("--all-types", "--per-key=1")
+
+        async def start_two_of_each(numbers):
+            for number in numbers:
+                await shop.start(f"first{number}", f"second{number}", key=str(number))
+
+        async def has_begun(id):
+            return "TemporalWaitsForLimit" not in (await shop[id].describe()).search_attributes
+
+        await asyncio.gather(*[start_two_of_each(range(first, keys, 20)) for first in range(20)])
+        await shop.start("new", key="new")
+        await until(lambda: has_begun("new"))
+        await until(lambda: shop.counts(running=keys + 1, waiting=keys))
+        for number in 0, keys // 2, keys - 1:
+            key = (await shop.limit("describe", "--all-types", f"--key={number}"))["status"]["keys"][0]
+            assert (key["running"], key["waiting_at_least"]) == (1, 1)
+            await shop[f"first{number}"].terminate()
+            await until(functools.partial(has_begun, f"second{number}"))
+        await until(lambda: shop.counts(running=keys + 1, waiting=keys - 3))
+        await until(lambda: shop.limit("unset", "--all-types", "--all"))
+        await until(lambda: shop.are_waiting(""))
 
 
 async def test_runs_that_began_earlier_are_counted_and_never_interrupted(shop):

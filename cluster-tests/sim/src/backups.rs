@@ -113,7 +113,7 @@ async fn restore_machine(
 /// Ends the hold of a cluster, and waits until every node knows.
 pub async fn resume(world: &World) -> anyhow::Result<()> {
     for node in world.nodes() {
-        admin(world, &node).resume_cluster(ResumeClusterRequest { force: true, allow_outbound: false }).await?;
+        admin(world, &node).resume_cluster(ResumeClusterRequest { force: true, ..Default::default() }).await?;
     }
     Ok(())
 }

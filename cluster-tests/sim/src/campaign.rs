@@ -1,6 +1,6 @@
 //! Runs many seeds in parallel, one process per seed, and summarizes the results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -11,9 +11,9 @@ use anyhow::Context;
 use bristlecone_storage::planted::Bug;
 use parking_lot::Mutex;
 
-use super::detection;
 use super::run::{Outcome, SPLIT_COUNTER};
 use super::world::CRASH_COUNTER_PREFIX;
+use super::{detection, scenarios};
 
 /// The parameters of a campaign.
 #[derive(Debug, Clone)]
@@ -28,6 +28,8 @@ pub struct Campaign {
     pub jobs: u64,
     /// Runs every n-th seed twice and compares the traces, to check determinism. 0 disables the check.
     pub twice_every: u64,
+    /// Whether each seed also runs one of the scenarios, which take turns.
+    pub runs_scenarios: bool,
     /// Name of a bug to plant. The campaign stops as soon as a run detects it.
     pub plant: Option<String>,
     /// Suppresses progress output.
@@ -109,7 +111,10 @@ impl Campaign {
                 return Ok(());
             }
             let seed = self.first + number;
-            let outcome = run_seed(self, seed)?;
+            let mut outcome = run_seed(self, seed)?;
+            if self.runs_scenarios {
+                outcome.violations.extend(self.run_scenario(seed)?);
+            }
             let again = self.twice_every > 0 && number.is_multiple_of(self.twice_every);
             let second = if again { Some(run_seed(self, seed)?) } else { None };
             if !self.quiet && !outcome.violations.is_empty() {
@@ -130,6 +135,16 @@ impl Campaign {
             summary.add(outcome);
             self.progress(&summary, started_at);
         }
+    }
+
+    /// Runs the scenario whose turn it is at `seed`, and returns its failure, if any.
+    fn run_scenario(&self, seed: u64) -> anyhow::Result<Option<String>> {
+        let names: BTreeSet<&str> = scenarios::ALL.iter().map(|(name, _)| *name).collect();
+        let name = names.iter().nth(usize::try_from(seed)? % names.len()).context("there is no scenario")?;
+        let arguments = ["scenario", "--name", name, "--seed", &seed.to_string()];
+        let output = Command::new(&self.program).args(arguments).stdin(Stdio::null()).output()?;
+        let failure = || format!("`sim {}`: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+        Ok((!output.status.success()).then(failure))
     }
 
     fn progress(&self, summary: &Summary, started_at: Instant) {

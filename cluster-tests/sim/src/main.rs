@@ -155,6 +155,7 @@ fn run_campaign(flags: Flags) -> anyhow::Result<ExitCode> {
         seeds: flags.seeds,
         jobs: flags.jobs,
         twice_every: if flags.plant.is_some() { 0 } else { flags.twice_every },
+        runs_scenarios: flags.plant.is_none(),
         plant: flags.plant,
         quiet: false,
     };

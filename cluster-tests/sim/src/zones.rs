@@ -72,7 +72,9 @@ pub async fn outage(world: &Arc<World>, rng: &mut Rng, zone: u64) {
 pub async fn change_factor(world: &World, node: &Arc<SimNode>) -> bool {
     let Some(up) = node.up() else { return false };
     let factor = if up.internals.meta.view().cluster.replication_factor == 3 { 5 } else { 3 };
-    configure(world, node, ConfigurePlacement { replication_factor: Some(factor), ..Default::default() }).await.is_ok()
+    configure(world, node, ConfigurePlacement { replication_factor: Some(factor), force: true, ..Default::default() })
+        .await
+        .is_ok()
 }
 
 /// Changes the cluster's placement settings through `node`.

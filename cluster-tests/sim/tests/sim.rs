@@ -20,7 +20,16 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_sim");
 
 fn campaign(first: u64, seeds: u64) -> Campaign {
     let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-    Campaign { program: PROGRAM.into(), first, seeds, jobs, twice_every: 10, plant: None, quiet: false }
+    Campaign {
+        program: PROGRAM.into(),
+        first,
+        seeds,
+        jobs,
+        twice_every: 10,
+        runs_scenarios: false,
+        plant: None,
+        quiet: false,
+    }
 }
 
 fn seeds(variable: &str, usual: u64) -> u64 {
@@ -38,7 +47,9 @@ fn invariants_hold_for_all_seeds() {
 }
 
 fn assert_invariants_hold(seeds: u64) {
-    let summary = campaign(1, seeds).run().expect("runs");
+    // A short campaign would reach few of the scenarios.
+    let runs_scenarios = seeds >= scenarios::ALL.len() as u64;
+    let summary = Campaign { runs_scenarios, ..campaign(1, seeds) }.run().expect("runs");
     println!("{}", summary.table());
     assert!(summary.passed(), "{}", summary.table());
 }

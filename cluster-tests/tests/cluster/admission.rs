@@ -80,10 +80,14 @@ async fn rejected_calls_do_not_use_up_the_nodes_rate_limit() {
     };
     let start_in = |name: &'static str| move || start(api, name, "w", "q").map(|run| run.map(drop)).boxed_local();
 
-    flood(api, "namespace rate limit exceeded", start_in("noisy")).await;
+    flood(api, "namespace rate limit exceeded (setting: frontend.namespaceRPS)", start_in("noisy")).await;
     flood(api, "namespace rate limit exceeded", || fail(token.clone())).await;
-    flood(api, "namespace rate limit exceeded", count("listing")).await;
-    flood(api, "namespace concurrent poller limit exceeded", || poll("crowded".into())).await;
+    flood(api, "namespace rate limit exceeded (setting: frontend.globalNamespaceRPS.visibility)", count("listing"))
+        .await;
+    flood(api, "namespace concurrent poller limit exceeded (setting: frontend.namespaceCount)", || {
+        poll("crowded".into())
+    })
+    .await;
     flood(api, "Namespace unknown is not found", start_in("unknown")).await;
     flood(api, "Namespace unknown is not found", count("unknown")).await;
     flood(api, "Namespace has invalid state: Deprecated", start_in("deprecated")).await;

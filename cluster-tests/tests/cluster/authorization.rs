@@ -4,7 +4,9 @@ mod audit;
 mod matrix;
 mod namespaces;
 mod nexus;
+mod operators;
 mod privileges;
+mod removals;
 mod shares;
 
 use std::fmt::Debug;

@@ -256,7 +256,7 @@ async fn damage_is_found_reported_and_replaced() {
     wait_warning(&cluster, "backup damaged").await;
     wait_metric(port, "backup_damaged", 1.0).await;
     wait_metric(port, "backup_scheduled", 1.0).await;
-    assert_success(&backups.offline(&["prune", "--keep", "0s"]));
+    assert_success(&backups.offline(&["prune", "--keep", "0s", "--yes"]));
     assert_eq!(backups.verify_all(), 1);
 
     store.files("backups").iter().for_each(|file| drop(fs::remove_file(file)));
@@ -325,7 +325,7 @@ async fn a_node_without_access_stops_no_backup_even_as_the_coordinator() {
     cluster.kill_all();
 
     // This store keeps the directories of pruned bases.
-    assert_success(&backups.offline(&["prune", "--keep", "0s"]));
+    assert_success(&backups.offline(&["prune", "--keep", "0s", "--yes"]));
     let listed = json(&backups.offline(&["list", "-o", "json"]), 0);
     assert_eq!(listed["clusters"][0]["bases"].as_array().map(Vec::len), Some(1), "{listed:#}");
     assert_eq!(backups.verify_all(), 1);

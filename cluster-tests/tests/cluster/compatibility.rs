@@ -89,7 +89,10 @@ async fn history_limit_applies_to_signals(client: &Client) {
         client.signal("w").await.expect("the history is within its limit");
     }
     let error = client.signal("w").await.expect_err("the history is over its limit");
-    assert_eq!((error.code(), error.message()), (Code::InvalidArgument, "Workflow history count exceeds limit."));
+    assert_eq!(
+        (error.code(), error.message()),
+        (Code::InvalidArgument, "Workflow history count exceeds limit. (setting: limit.historyCount.error)")
+    );
     let events = client.history("w").await;
     let last: Vec<_> = events.iter().skip(20).map(|event| (event.event_id, event.event_type())).collect();
     assert_eq!(last, [(21, EventType::WorkflowExecutionSignaled), (22, EventType::WorkflowExecutionTerminated)]);

@@ -36,8 +36,8 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
     }
     cluster.start_all();
     cluster.wait_healthy().await;
-    let too_high = cluster.command(1, "task-queue", &["limit", "set", "-t", QUEUE, "--max", "100001"]);
-    assert_error(&too_high, "at most 100000");
+    let too_high = cluster.command(1, "task-queue", &["limit", "set", "-t", QUEUE, "--max", "150001"]);
+    assert_error(&too_high, "at most 150000");
     let set = ["set", "-t", QUEUE, "--max", "4", "--per-key", "1", "--key", "big=2", "--reason", "fragile API"];
     assert_eq!(limit(&cluster, 1, &set).await["limit"]["keys"], json!({ "big": 2 }));
 

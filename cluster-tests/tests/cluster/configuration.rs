@@ -54,7 +54,7 @@ async fn a_node_starts_with_warnings_and_validate_reports_them_all() {
     let api = Api::new(&cluster.addresses());
     let too_large =
         api.start("large", "W", "q", &"more than ten bytes", "large").await.expect_err("the limit is enforced");
-    assert_eq!(too_large.message(), "Blob data size exceeds limit.");
+    assert_eq!(too_large.message(), "Blob data size exceeds limit. (setting: limit.blobSize.error)");
 
     let of_dynamic =
         ["dynamic.yaml:1 warning", "dynamic.yaml:2 warning", "dynamic.yaml:4 warning", "dynamic.yaml:5 note"];

@@ -114,6 +114,7 @@ impl Operator {
         let mut command = self.shell(&format!("exec {}", step.script));
         command.env("BRISTLECONE_NODE_NAME", &node.name).env("BRISTLECONE_LISTEN", &node.location.api);
         command.env("BRISTLECONE_INTERNAL_LISTEN", &node.location.internal);
+        command.env("BRISTLECONE_SET", "bristlecone.resumeGracePeriod=2s");
         node.set_data_dir(self.variables["NEW"].clone().into());
         node.start_command(command, |_| {}).expect("bash runs");
     }

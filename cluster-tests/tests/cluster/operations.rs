@@ -146,7 +146,7 @@ async fn dynamic_configuration_is_reloaded() {
     let api = Api::new(&[cluster.address(1)]);
     let input = "more than ten bytes";
     let error = api.start("large", "W", "q", &input, "large").await.expect_err("it is too large");
-    assert_eq!(error.message(), "Blob data size exceeds limit.");
+    assert_eq!(error.message(), "Blob data size exceeds limit. (setting: limit.blobSize.error)");
     std::fs::write(&file, limited(1_000_000)).expect("written");
     until("the new limit", TIMEOUT, || api.start("large", "W", "q", &input, "large")).await;
     // After an invalid edit, the node keeps its previous configuration.
@@ -159,7 +159,9 @@ async fn dynamic_configuration_is_reloaded() {
     let once = Api::once(&cluster.address(1));
     until("a rate limit error", TIMEOUT, || async {
         match once.describe("large").await {
-            Err(status) if status.message() == "namespace rate limit exceeded" => Ok(()),
+            Err(status) if status.message() == "namespace rate limit exceeded (setting: frontend.namespaceRPS)" => {
+                Ok(())
+            }
             other => Err(format!("{other:?}")),
         }
     })

@@ -62,7 +62,8 @@ async fn growing_from_three_to_six_nodes_splits_and_spreads_once_unfrozen() {
     assert!(status.shards.iter().any(|shard| shard.group_id == group_id && shard.replicas.contains(&a2)));
 
     for replicas in [5, 3] {
-        configure(&mut admin, factor(replicas)).await.expect("there are enough nodes");
+        let change = ConfigurePlacement { force: true, ..factor(replicas) };
+        configure(&mut admin, change).await.expect("there are enough nodes");
         wait_balanced(&cluster, replicas as usize).await;
     }
 

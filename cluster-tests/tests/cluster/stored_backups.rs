@@ -49,11 +49,12 @@ async fn backups_are_listed_verified_and_pruned() {
 
     let stray = backups.dir.join(text(&listed["id"])).join("points").join("notes.txt");
     fs::write(&stray, "not a backup").expect("write a file");
-    assert_eq!(json(&backups.run(&["prune", "--keep", "7d", "-o", "json"]), 0)["points"], 0);
+    assert_eq!(json(&backups.run(&["prune", "--keep", "7d", "--yes", "-o", "json"]), 0)["points"], 0);
     let before = backups.files("");
     assert!(assert_success(&backups.run(&["prune", "--keep", "0s", "--dry-run"])).contains("Would delete"));
+    assert_error(&backups.run(&["prune", "--keep", "0s"]), "add --yes");
     assert_eq!(backups.files(""), before);
-    let pruned = json(&backups.run(&["prune", "--keep", "0s", "-o", "json"]), 0);
+    let pruned = json(&backups.run(&["prune", "--keep", "0s", "--yes", "-o", "json"]), 0);
     assert_eq!(pruned["oldest_kept"], newest_id, "{pruned}");
     assert!(backups.files(&text(&first["base"])).is_empty() && stray.exists());
     assert_eq!(json(&backups.run(&["verify", "--all", "-o", "json"]), 0)["points"], 1);

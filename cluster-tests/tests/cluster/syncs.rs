@@ -15,6 +15,7 @@ use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::restore::restore_command;
 use bristlecone_cluster_tests::{Cluster, Node, archival};
 use bristlecone_tier::tier;
+use rustix::process::Signal;
 
 use crate::assert_success;
 use crate::repair::{flip_manifest, wait_repaired};
@@ -48,14 +49,47 @@ async fn nodes_and_commands_sync_what_they_write() {
     trace.run(&restore_command(&trace.root.join("restored"), &["--from", &backups.uri]));
     trace.run(Command::new(server_binary()).args(["cert", "init", "--dir"]).arg(trace.root.join("certs")));
     trace.run(Command::new(server_binary()).args(["backup", "generate-key"]).arg(trace.root.join("backup.key")));
+    // This reaches no node, so it fails after it has written the bundle.
+    let mut doctor = trace.traced(Command::new(server_binary()).args(["doctor", "--address=127.0.0.1:1", "--bundle"]));
+    doctor.arg(trace.root.join("bundle.tar.gz")).output().expect("run the CLI");
 
     let threads = trace.threads();
     let missing: BTreeSet<String> = threads.iter().flat_map(|calls| missing_syncs(calls)).collect();
     assert!(missing.is_empty(), "{missing:#?}");
-    for part in ["/data/log/", "/snapshots/in-", "/archive/", "/backups/", "/restored/", "/certs/", "/backup.key"] {
+    let is_received = |call: &&Call| call.path.contains("/snapshots/in-") && !call.path.ends_with(".sst");
+    assert!(threads.iter().flatten().filter(is_received).any(|call| call.kind == Kind::Sync), "no snapshot is synced");
+    // The first watermark of a manifest must not outlast the manifest's name.
+    let follows_directory = |calls: &[Call]| calls[1].path == format!("{}/manifest.mark", calls[0].path);
+    assert!(threads.iter().any(|calls| calls.windows(2).any(follows_directory)), "the store's directory is not synced");
+    for part in
+        ["/data/log/", "/snapshots/in-", "/archive/", "/backups/", "/restored/", "/certs/", "/backup.key", "/bundle"]
+    {
         let is_written = |call: &Call| call.kind == Kind::Write && call.path.contains(part);
         assert!(threads.iter().flatten().any(is_written), "the trace has no write to {part}");
     }
+}
+
+#[tier(ci, needs(strace))]
+async fn the_audit_log_is_synced_when_it_is_created_before_a_call_and_when_it_is_replaced() {
+    let mut cluster = Cluster::unstarted("audit-syncs", 1);
+    let trace = Trace::new(cluster.node(1).dir.with_file_name(""));
+    let [dir, current, rotated] = ["audit", "audit/current", "audit/rotated"].map(|name| trace.root.join(name));
+    fs::create_dir(&dir).expect("write to the temporary directory");
+    cluster.node(1).flags.push(format!("--audit-log={}", current.display()));
+    trace.start(&mut cluster, 1);
+    cluster.wait_healthy().await;
+    let syncs =
+        |path: &Path| trace.threads().iter().flatten().filter(|call| call.syncs(&path.display().to_string())).count();
+    assert!(syncs(&dir) > 0, "the new file's directory was not synced");
+
+    let before = syncs(&current);
+    assert_success(&cluster.cli(1, &["configure", "--rebuild-after=1h"]));
+    assert!(syncs(&current) > before, "the call's record was not synced");
+
+    fs::rename(&current, &rotated).expect("renamed");
+    cluster.node(1).signal(Signal::HUP);
+    cluster.node(1).wait_for_log("reopened the audit log").await;
+    assert!(syncs(&rotated) > 0, "the last records of the old file were not synced");
 }
 
 /// Returns the changes that a thread did not sync before it went on to something else.
@@ -105,6 +139,7 @@ impl Call {
         let kind = match name {
             "openat" if arguments.contains("O_EXCL") => Kind::Create,
             "unlink" | "unlinkat" if !arguments.contains("AT_REMOVEDIR") => Kind::Delete,
+            "unlinkat" if arguments.contains("/state/replacement\"") => Kind::Delete,
             "mkdir" | "mkdirat" => Kind::MakeDirectory,
             "fsync" | "fdatasync" => Kind::Sync,
             _ if name.contains("rename") => Kind::Rename,
@@ -134,10 +169,14 @@ impl Call {
 
     fn is_exempt(&self) -> bool {
         let (kind, path) = (self.kind, &self.path);
-        // RocksDB has its own order of writes and syncs. A repair renames its files.
-        (path.contains("/state/") && kind != Kind::Rename)
+        let discards_store =
+            kind == Kind::Delete && (path.ends_with("/state/CURRENT") || path.ends_with("/state/replacement"));
+        // RocksDB has its own order of writes and syncs. A repair deletes and renames its files.
+        (path.contains("/state/") && kind != Kind::Rename && !discards_store)
             // A restart discards snapshots. Received chunks are synced only so that they do not delay the log's syncs.
             || (path.contains("/snapshots/") && !(path.contains("/in-") && kind == Kind::Write))
+            // A support bundle may be lost, as long as it is not left incomplete.
+            || (path.ends_with("/bundle.tar.gz") && kind == Kind::Create)
             // The log's watermark may lag. Spare segments and ingested files may come back.
             || (path.ends_with("/log.mark") && kind == Kind::Write)
             || ((path.contains("/log/") || path.ends_with(".sst")) && kind == Kind::Delete)

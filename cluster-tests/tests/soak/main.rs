@@ -217,6 +217,7 @@ fn configure(cluster: &mut Cluster, store: &ObjectStore, backups: &Backups) {
             format!("--archival-uri={}", store.uri("archive")),
             "--replace-after=5s".to_owned(),
             "--set=system.namespaceMinRetentionLocal=1s,history.retentionTimerJitterDuration=5s".to_owned(),
+            "--set=bristlecone.retentionGracePeriod=0s,bristlecone.resumeGracePeriod=5s".to_owned(),
             "--set=history.archivalProcessorArchiveDelay=2s".to_owned(),
         ]);
     }

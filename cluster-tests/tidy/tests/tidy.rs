@@ -454,6 +454,45 @@ fn quoted_examples_match_their_files() {
     assert_none(found);
 }
 
+/// The key of each limit is in a message, and each key in a message exists.
+#[test]
+fn errors_name_the_settings_of_limits() {
+    // These limits cause no error. They cap a value, or delay or divide work.
+    let silent = [
+        "MaxPageSize",
+        "retryPolicy.maxInterval",
+        "RetryMaxInterval",
+        "BurstRatio",
+        "outbound",
+        "bristlecone.residentRequestIds",
+        "bristlecone.resetChunkEvents",
+        "component.nexusoperations.limit.request.timeout.min",
+        "component.nexusoperations.limit.scheduleToCloseTimeout",
+        "history.discardSpeculative",
+        "history.historyMaxAutoResetPoints",
+        "history.maximumBufferedEvents",
+        "history.timerProcessorMaxTimeShift",
+        "worker.schedulerNamespaceStartWorkflowRPS",
+    ];
+    let table = fs::read_to_string(root().join("src/base/config/keys.rs")).expect("the table of keys");
+    let keys: Vec<_> = table.lines().filter_map(|line| line.strip_prefix("    \"")?.split_once("\": ")).collect();
+    let is_server = |name: &str| name.starts_with("src/") && !name.starts_with("src/base/") && !name.contains("tests");
+    let sources = sources();
+    let code = sources.iter().filter(|(name, _)| is_server(name)).flat_map(|(_, text)| text.lines());
+    let code: Vec<&str> = code.filter(|line| !line.trim_start().starts_with("//")).collect();
+
+    let limits = keys.iter().filter(|(_, row)| ["_max;", "_min;", " rate,"].iter().any(|part| row.contains(part)));
+    let limits: Vec<&str> = limits.filter(|(_, row)| !row.contains(" flag,")).map(|(key, _)| *key).collect();
+    assert!(limits.len() > 50, "the table was not understood");
+    let is_named = |key: &str| code.iter().any(|line| line.contains(key));
+    let unnamed = limits.into_iter().filter(|key| !silent.iter().any(|part| key.contains(part)) && !is_named(key));
+    assert_none(unnamed.map(|key| format!("no error names {key}")).collect());
+
+    let named = code.iter().filter_map(|line| Some(line.split_once("(setting: ")?.1.split_once(')')?.0));
+    let unknown = named.filter(|name| name.contains('.') && keys.iter().all(|(key, _)| key != name));
+    assert_none(unknown.map(|name| format!("{name} is not a key")).collect());
+}
+
 /// Code must ask `EntityKind` for an entity's kind instead of testing a prefix. Tests may spell out the encoding.
 #[test]
 fn entity_id_prefixes_appear_in_one_source_file() {

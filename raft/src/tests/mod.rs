@@ -9,6 +9,7 @@ mod epochs;
 mod faults;
 mod feature_levels;
 mod gate;
+mod guards;
 mod members;
 mod mutated;
 mod network;

@@ -66,6 +66,14 @@ groups:
           summary: A held cluster runs no workflows until it is resumed.
           runbook_url: docs/operate/runbook.md#bristleconeheld
 
+      - alert: BristleconeRetentionShortened
+        expr: max by (job, namespace) (retention_grace_seconds{job=~".*bristlecone.*"}) > 0
+        for: 10m
+        labels: {severity: warning, temporal_namespace: "{{ $labels.namespace }}"}
+        annotations:
+          summary: The retention of namespace {{ $labels.namespace }} was shortened, and will delete closed runs.
+          runbook_url: docs/operate/runbook.md#bristleconeretentionshortened
+
       # --- Nodes and replication
 
       # The other nodes report this, so it also fires for a node that has left service discovery.
@@ -251,6 +259,28 @@ groups:
           summary: "{{ $value }} workflows are quarantined, and make no progress."
           runbook_url: docs/operate/runbook.md#bristleconeworkflowsquarantined
 
+      # The series begins with the first stuck run, which increase() alone would miss.
+      - alert: BristleconeWorkflowsStuck
+        expr: |
+          sum by (job, namespace) (
+            increase(workflow_stuck{job=~".*bristlecone.*"}[30m]) > 0
+            or (workflow_stuck{job=~".*bristlecone.*"} > 0
+              unless last_over_time(workflow_stuck{job=~".*bristlecone.*"}[1h] offset 30m)))
+        labels: {severity: warning}
+        annotations:
+          summary: "Workflows of {{ $labels.namespace }} have become stuck."
+          runbook_url: docs/operate/runbook.md#bristleconeworkflowsstuck
+
+      - alert: BristleconeWorkerPollsRejected
+        expr: |
+          sum by (job, reason) (
+            rate(worker_deployment_polls_rejected{job=~".*bristlecone.*"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Workers get no tasks, because their deployment version cannot be registered."
+          runbook_url: docs/operate/runbook.md#bristleconeworkerpollsrejected
+
       # --- Disk and memory
 
       - alert: BristleconeDiskAlmostFull
@@ -409,7 +439,9 @@ groups:
       # --- Certificates, configuration and audit
 
       - alert: BristleconeCertificateExpiring
-        expr: certificates_expiring{job=~".*bristlecone.*"} > 0
+        expr: |
+          certificates_expiring{job=~".*bristlecone.*"} > 0
+          or peer_certificate_expiring{job=~".*bristlecone.*"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -435,6 +467,16 @@ groups:
           summary: "The node certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           runbook_url: docs/operate/runbook.md#bristleconepeercertificateexpiring
 
+      - alert: BristleconeApiKeyExpiring
+        expr: |
+          max by (job) (
+            api_keys_expiring{job=~".*bristlecone.*"} + api_keys_expired{job=~".*bristlecone.*"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} API keys that are in use expire within 14 days, or have just expired."
+          runbook_url: docs/operate/runbook.md#bristleconeapikeyexpiring
+
       - alert: BristleconeFileRejected
         expr: |
           file_reload_failing{job=~".*bristlecone.*"} == 1
@@ -445,6 +487,22 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} rejected a changed file, and may not start with it."
           runbook_url: docs/operate/runbook.md#bristleconefilerejected
+
+      - alert: BristleconeAuditLogFailing
+        expr: |
+          sum by (job, instance) (
+            increase(audit_calls_refused{job=~".*bristlecone.*", reason="write_failed"}[10m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses audited work, because it cannot write its audit log."
+          runbook_url: docs/operate/runbook.md#bristleconeauditlogfailing
+
+      - alert: BristleconeAuditLogTooSmall
+        expr: increase(audit_files_deleted_early{job=~".*bristlecone.*"}[6h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The audit log of {{ $labels.instance }} holds less than a day."
+          runbook_url: docs/operate/runbook.md#bristleconeauditlogtoosmall
 
       - alert: BristleconeAuditRecordsLost
         expr: |

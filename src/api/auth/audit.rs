@@ -1,19 +1,24 @@
-//! The audit log: records of administrative and destructive calls, denied calls, and sign-ins to the console.
+//! The audit log: records of administrative and destructive calls, terminations and deletions, denied calls, and
+//! sign-ins to the console.
 //!
 //! # Contract
 //! - An audited call has two records. It proceeds only after the first is written and, in a file, synced. So a call
 //!   that took effect is never missing, although a crash can lose its outcome. Each tenant's calls are throttled.
 //! - Denials and sign-ins never delay a call. Each such [`Lane`] has its own limits, beyond which records are dropped
 //!   and counted in `audit_records_dropped`. The next record says how many were dropped before it.
-//! - A record holds names and ids of bounded size, and nothing else from the request.
+//! - A record holds names and ids of bounded size, and nothing else from the request. Queries and lists are never cut:
+//!   they continue in further records, which are written together with the first.
+//! - A termination or deletion has two records as well, on the node that leads its shard; see `audit/removals.rs`.
 
 mod file;
+mod removals;
+mod rotation;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -29,7 +34,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::file::AuditFile;
-use super::{Claims, Method};
+use super::Claims;
 
 /// The target of audit records in the node's log. Administrative calls have level `INFO`, and denials `WARN`.
 pub const AUDIT_TARGET: &str = "audit";
@@ -37,6 +42,12 @@ pub const AUDIT_TARGET: &str = "audit";
 const NAME_BYTES_MAX: usize = 256;
 /// Longest value in `ids`. It is the default limit for the length of an id.
 const ID_BYTES_MAX: usize = 1_000;
+/// The fields of `ids` that are recorded in full, because any part of them can select something to act on.
+const WHOLE_FIELDS: [&str; 6] = ["query", "targets", "search_attributes", "namespaces", "key_max", "keys"];
+/// The most bytes of such a field in one record.
+const PART_BYTES_MAX: usize = 8_000;
+/// Such a field counts as a further call for each this many bytes, which is about what a call's records take.
+const PART_BYTES_PER_CALL: usize = 1_024;
 /// Records that a rate-limited lane accepts at once.
 const BURST_RECORDS: u64 = 1_000;
 /// Sustained rate of each lane of denials.
@@ -55,11 +66,24 @@ const TENANTS_MAX: usize = 10_000;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const STDERR_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The file of an audit log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AuditDestination {
+    /// The current file.
+    pub path: PathBuf,
+    /// The size of the current and the rotated files together, in bytes. With `None`, the node does not rotate it.
+    pub bytes_max: Option<u64>,
+    /// Whether the records also go to the node's log.
+    pub is_also_logged: bool,
+}
+
 /// The audit log of one node.
 #[derive(Debug)]
 pub struct AuditLog {
-    /// With `None`, records go to the node's log.
     file: Option<AuditFile>,
+    /// Whether records go to the node's log.
+    is_logged: bool,
+    removals: removals::State,
     clock: Arc<dyn Clock>,
     node: RwLock<String>,
     /// Rate limits of all lanes except [`Lane::Calls`].
@@ -74,6 +98,8 @@ pub struct AuditLog {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Started,
+    /// A further part of a long field of the first record.
+    Continued,
     Ok,
     Failed,
     /// The caller disconnected first. The call may have taken effect.
@@ -86,7 +112,8 @@ pub(super) struct Event<'a> {
     pub outcome: Outcome,
     /// The number that the two records of an audited call share, or else 0.
     pub call: u64,
-    pub method: Method,
+    pub service: &'static str,
+    pub method: &'static str,
     pub claims: Option<&'a Claims>,
     pub remote: Option<SocketAddr>,
     pub namespace: &'a str,
@@ -110,7 +137,7 @@ struct Dropped(AtomicU64);
 
 /// One line of the log. `docs/operate/authorization.md` describes the fields.
 #[derive(Serialize)]
-struct Record<'a> {
+struct Record {
     time: String,
     node: String,
     outcome: &'static str,
@@ -122,18 +149,19 @@ struct Record<'a> {
     caller: String,
     auth: &'static str,
     remote: String,
-    reason: &'a str,
+    reason: String,
     dropped_before: u64,
 }
 
 impl AuditLog {
-    /// Creates a log that appends to the file at `path`, or writes to the node's log if there is none.
+    /// Creates a log that appends to `destination`, or writes to the node's log if there is none.
     ///
     /// # Errors
     /// The file cannot be opened.
-    pub fn open(path: Option<&Path>, clock: Arc<dyn Clock>) -> anyhow::Result<Self> {
+    pub fn open(destination: Option<&AuditDestination>, clock: Arc<dyn Clock>) -> anyhow::Result<Self> {
         let dropped = Arc::<Dropped>::default();
-        let file = path.map(|path| AuditFile::open(path, Arc::clone(&dropped))).transpose()?;
+        let file = destination.map(|it| AuditFile::open(&it.path, it.bytes_max, Arc::clone(&dropped))).transpose()?;
+        let (is_logged, removals) = (destination.is_none_or(|it| it.is_also_logged), removals::State::default());
         let rates = [
             (Lane::SignIn, SIGN_INS_PER_SECOND),
             (Lane::DeniedAuthenticated, DENIALS_PER_SECOND),
@@ -141,7 +169,17 @@ impl AuditLog {
         ];
         let rates = rates.map(|(lane, rate)| (lane, RateLimiter::new(rate, Instant::now()).with_burst(BURST_RECORDS)));
         let (last_call, tenants) = ((clock.wall() / 1_000).unsigned_abs().into(), Mutex::default());
-        Ok(Self { file, clock, node: RwLock::default(), rates: rates.into(), tenants, last_call, dropped })
+        Ok(Self {
+            file,
+            is_logged,
+            removals,
+            clock,
+            node: RwLock::default(),
+            rates: rates.into(),
+            tenants,
+            last_call,
+            dropped,
+        })
     }
 
     /// Checks that this process could append to the file at `path`, without creating it.
@@ -164,8 +202,9 @@ impl AuditLog {
         }
     }
 
-    /// Waits until all earlier records are written, for at most a second.
+    /// Writes the pending summaries, and waits until all records are written, for at most a second.
     pub async fn flush(&self) {
+        self.summarize(|_| true);
         if let Some(file) = &self.file {
             file.flush().await;
         }
@@ -178,22 +217,21 @@ impl AuditLog {
     pub(super) async fn begin(&self, event: Event<'_>, tenant: Option<u64>) -> Result<u64, Rejection> {
         if let Some(tenant) = tenant {
             let id_bytes: usize = event.ids.iter().map(|(_, id)| id.len().min(ID_BYTES_MAX)).sum();
-            for _ in 0..=id_bytes / ID_BYTES_PER_CALL {
+            // JSON takes six bytes for a control character.
+            let escaped = |text: &str| text.len() + 5 * text.bytes().filter(u8::is_ascii_control).count();
+            let whole_bytes: usize = event.whole_fields().map(|(_, text)| escaped(text)).sum();
+            for _ in 0..=id_bytes / ID_BYTES_PER_CALL + whole_bytes / PART_BYTES_PER_CALL {
                 self.throttle(tenant).await?;
             }
         }
-        let call = self.last_call.fetch_add(1, Ordering::Relaxed) + 1;
-        let record = self.describe(&Event { call, ..event });
+        let call = self.next_calls(1);
+        let records = self.describe_whole(&Event { call, ..event });
         let write = async {
-            let Some(file) = &self.file else {
-                // Half of the queue is left for the outcomes.
-                while stdio::is_stderr_half_full() {
-                    sleep(STDERR_POLL_INTERVAL).await;
-                }
-                record.log(Lane::Calls);
-                return Ok(());
-            };
-            file.append_synced(&record, tenant.is_none()).await
+            // Half of the queue is left for the outcomes.
+            while self.file.is_none() && stdio::is_stderr_half_full() {
+                sleep(STDERR_POLL_INTERVAL).await;
+            }
+            self.write_synced(&records, tenant.is_none()).await
         };
         let written = timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(|_| Err("it is too slow".to_owned()));
         written.map(|()| call).map_err(|reason| {
@@ -225,22 +263,52 @@ impl AuditLog {
         if self.rates.get(&lane).is_some_and(|rate| rate.take(Instant::now()).is_err()) {
             return self.dropped.count(lane, "rate_limited", 0);
         }
-        let record = self.describe(event);
-        match &self.file {
-            Some(file) => file.append(lane, &record),
-            None => record.log(lane),
+        self.write(lane, &self.describe(event));
+    }
+
+    fn write(&self, lane: Lane, record: &Record) {
+        if let Some(file) = &self.file {
+            file.append(lane, record);
+        }
+        if self.is_logged {
+            record.log(lane);
         }
     }
 
-    fn describe<'a>(&self, event: &Event<'a>) -> Record<'a> {
+    async fn write_synced(&self, records: &[Record], may_use_reserve: bool) -> Result<(), String> {
+        if let Some(file) = &self.file {
+            file.append_synced(records, may_use_reserve).await?;
+        }
+        records.iter().filter(|_| self.is_logged).for_each(|record| record.log(Lane::Calls));
+        Ok(())
+    }
+
+    /// Takes `count` consecutive call numbers, and returns the first.
+    fn next_calls(&self, count: usize) -> u64 {
+        self.last_call.fetch_add(count as u64, Ordering::Relaxed) + 1
+    }
+
+    /// Returns the first record of a call, followed by those that continue its long fields.
+    fn describe_whole(&self, event: &Event<'_>) -> Vec<Record> {
+        let (mut first, mut rest) = (self.describe(event), Vec::new());
+        for (field, text) in event.whole_fields() {
+            let mut parts = parts(text).map(|part| (*field, part.to_owned()));
+            first.ids.extend(parts.next());
+            let continued = Event { outcome: Outcome::Continued, ids: &[], ..*event };
+            rest.extend(parts.map(|part| Record { ids: [part].into(), ..self.describe(&continued) }));
+        }
+        std::iter::once(first).chain(rest).collect()
+    }
+
+    fn describe(&self, event: &Event<'_>) -> Record {
         let time = jiff::Timestamp::from_nanosecond(self.clock.wall().into()).unwrap_or_default();
         Record {
             time: format!("{time:.6}"),
             node: bounded(&self.node.read(), NAME_BYTES_MAX),
             outcome: event.outcome.name(),
             call: event.call,
-            service: event.method.service,
-            method: event.method.name,
+            service: event.service,
+            method: event.method,
             namespace: bounded(event.namespace, NAME_BYTES_MAX),
             ids: event
                 .ids
@@ -250,7 +318,7 @@ impl AuditLog {
             caller: event.claims.map(|claims| bounded(&claims.subject, NAME_BYTES_MAX)).unwrap_or_default(),
             auth: event.claims.map_or("none", |claims| claims.method),
             remote: event.remote.map(|address| address.to_string()).unwrap_or_default(),
-            reason: event.reason,
+            reason: event.reason.to_owned(),
             dropped_before: self.dropped.0.swap(0, Ordering::Relaxed),
         }
     }
@@ -264,10 +332,29 @@ pub(super) fn bounded(text: &str, bytes_max: usize) -> String {
     }
 }
 
+/// Divides `text` into parts of at most [`PART_BYTES_MAX`]. A part ends after a comma or a space if there is one near
+/// its end, so that a search of the log finds each id.
+fn parts(mut text: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let (head, tail) = text.split_at(text.floor_char_boundary(PART_BYTES_MAX));
+        let find = |separator: char| head.rfind(separator).filter(|at| !tail.is_empty() && *at > PART_BYTES_MAX / 2);
+        let (part, rest) = text.split_at(find(',').or_else(|| find(' ')).map_or(head.len(), |at| at + 1));
+        text = rest;
+        (!part.is_empty()).then_some(part)
+    })
+}
+
+impl Event<'_> {
+    fn whole_fields(&self) -> impl Iterator<Item = &(&'static str, String)> {
+        self.ids.iter().filter(|(field, _)| WHOLE_FIELDS.contains(field))
+    }
+}
+
 impl Outcome {
     fn name(self) -> &'static str {
         match self {
             Self::Started => "started",
+            Self::Continued => "continued",
             Self::Ok => "ok",
             Self::Failed => "failed",
             Self::Interrupted => "interrupted",
@@ -300,7 +387,7 @@ impl Dropped {
     }
 }
 
-impl Record<'_> {
+impl Record {
     /// Writes the record to the node's log, which adds the time.
     fn log(&self, lane: Lane) {
         // The level of a log statement must be a constant.
@@ -318,7 +405,7 @@ impl Record<'_> {
                     caller = self.caller.as_str(),
                     auth = self.auth,
                     remote = self.remote.as_str(),
-                    reason = self.reason,
+                    reason = self.reason.as_str(),
                     dropped_before = self.dropped_before,
                     $message
                 )

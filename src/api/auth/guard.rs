@@ -45,7 +45,7 @@ pub struct Guard {
     /// `None` if every call is allowed.
     pub authorizer: Option<Arc<dyn Authorizer>>,
     /// `None` if nothing is recorded.
-    pub audit: Option<AuditLog>,
+    pub audit: Option<Arc<AuditLog>>,
 }
 
 /// The address of a connection's peer. Listeners attach it to each request as an extension.
@@ -244,9 +244,16 @@ impl Caller {
     /// # Errors
     /// They are no longer valid, have other roles now, or cannot be checked.
     pub async fn confirm(&self) -> Result<(), Refusal> {
-        let Some(presented) = self.presented.as_ref().filter(|it| it.at.elapsed() > CONFIRMED_FOR) else {
-            return Ok(());
-        };
+        let is_due = self.presented.as_ref().is_some_and(|it| it.at.elapsed() > CONFIRMED_FOR);
+        if is_due { self.confirm_now().await } else { Ok(()) }
+    }
+
+    /// Checks the credentials again, for a call that the server has made wait.
+    ///
+    /// # Errors
+    /// As [`Caller::confirm`].
+    pub async fn confirm_now(&self) -> Result<(), Refusal> {
+        let Some(presented) = &self.presented else { return Ok(()) };
         match self.guard.claims(presented.credentials()).await {
             Ok(claims) if claims == self.claims => Ok(()),
             Ok(_) => Err(Refusal::Unavailable("the caller's roles have changed during the call; retry".to_owned())),
@@ -372,8 +379,9 @@ impl Caller {
         ids: &'a [(&'static str, String)],
         reason: &'a str,
     ) -> Event<'a> {
-        let (method, claims, remote) = (self.method, self.claims.as_deref(), self.remote);
-        Event { outcome, call: 0, method, claims, remote, namespace, ids, reason }
+        let (service, method) = (self.method.service, self.method.name);
+        let (claims, remote) = (self.claims.as_deref(), self.remote);
+        Event { outcome, call: 0, service, method, claims, remote, namespace, ids, reason }
     }
 }
 

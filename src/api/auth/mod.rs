@@ -14,7 +14,7 @@ mod mapper;
 mod method;
 mod options;
 
-pub use audit::{AUDIT_TARGET, AuditLog};
+pub use audit::{AUDIT_TARGET, AuditDestination, AuditLog};
 pub use authn::{BuiltinClaimMapper, ConsoleSettings, SsoClient, api_key};
 pub use authorizer::{Access, Authorizer, CallTarget, Decision, Permission, Scope};
 pub use claims::{Claims, Roles};

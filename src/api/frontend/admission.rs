@@ -27,6 +27,7 @@ use bristlecone_base::memory::{self, CallMemory, Priority};
 use bristlecone_base::node_health::quorum;
 use bristlecone_base::prometheus;
 use bristlecone_engine::metadata::NamespaceEntry;
+use bristlecone_engine::metadata::authority::{self, Authority};
 use bristlecone_engine::routing;
 use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
@@ -39,7 +40,7 @@ use futures::{FutureExt, TryFutureExt};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::authorization::{Target, authorize, principal};
+use super::authorization::{Target, authority, authorize, principal};
 use super::encoded::{self, EncodedResponse};
 use super::freshness::Freshness;
 use super::observe::{Attribution, Meter, Outcome};
@@ -332,6 +333,10 @@ impl AdmittedCall {
         let adapt = |rejection| adapt(&frontend, rpc, is_cli, rejection);
         if hold::applies(&frontend, rpc) {
             Box::pin(hold::check(&frontend, rpc.while_held, &call, is_cli)).await.map_err(adapt)?;
+            // The call may have waited for the hold to end.
+            if let Some(caller) = &caller {
+                Box::pin(caller.confirm_now()).await?;
+            }
         }
         if steps == Steps::Checks {
             return Ok(None);
@@ -342,8 +347,23 @@ impl AdmittedCall {
             .and_then(|name| frontend.meta().namespace(name).cloned())
             .filter(|namespace| !namespace.is_deleted());
         let principal = caller.as_deref().and_then(|caller| principal(&frontend, caller, name));
-        let checked =
-            CheckedCall { rpc, policy, caller, principal, frontend, trace, is_cli, action, freshness, waits_in };
+        let authority = match &caller {
+            Some(caller) => authority(&frontend, caller, policy.metadata, policy.quota).await,
+            None => Authority::System,
+        };
+        let checked = CheckedCall {
+            rpc,
+            policy,
+            caller,
+            principal,
+            authority,
+            frontend,
+            trace,
+            is_cli,
+            action,
+            freshness,
+            waits_in,
+        };
         Ok(Some((checked, call)))
     }
 
@@ -367,6 +387,7 @@ struct CheckedCall {
     policy: &'static Policy,
     caller: Option<Arc<Caller>>,
     principal: Option<Box<Principal>>,
+    authority: Authority,
     frontend: Frontend,
     trace: CallTrace,
     is_cli: bool,
@@ -396,7 +417,7 @@ impl CheckedCall {
         };
         let interruption = tokio::select! {
             biased;
-            outcome = routing::on_behalf_of(principal, handler) => return outcome,
+            outcome = routing::on_behalf_of(principal, authority::scope(self.authority, handler)) => return outcome,
             rejection = deleted => rejection,
             rejection = revoked => rejection,
         };

@@ -141,7 +141,9 @@ impl Frontend {
         let settings = self.settings_of(&namespace.name);
         let (asked, max) = (u32::try_from(page_size).unwrap_or(0), settings.frontend.archived_page_max);
         if asked > max {
-            return Err(reply::invalid_argument(format!("PageSize is larger than allowed {max}.")));
+            return Err(reply::invalid_argument(format!(
+                "PageSize is larger than allowed {max}. (setting: frontend.visibilityArchivalQueryMaxPageSize)"
+            )));
         }
         if !settings.frontend.read_archived_records {
             return Err(reply::invalid_argument("Cluster is not configured for reading archived visibility records."));

@@ -8,9 +8,12 @@
 
 use std::collections::BTreeSet;
 
+use bristlecone_engine::metadata::authority::Authority;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Principal;
 
+use super::rates::Quota;
+use super::rpcs::MetadataAccess;
 use super::{Frontend, Result, errors};
 use crate::auth::{Caller, Decision, Requirement, TargetIds};
 
@@ -100,6 +103,23 @@ pub(super) fn principal(frontend: &Frontend, caller: &Caller, namespace: Option<
     let claims = caller.claims()?;
     let is_enabled = frontend.settings_of(namespace?).protocol.principals;
     is_enabled.then(|| Box::new(Principal { r#type: claims.method.into(), name: claims.subject.clone() }))
+}
+
+/// Returns the authority of a call's metadata changes.
+pub(super) async fn authority(frontend: &Frontend, caller: &Caller, access: MetadataAccess, quota: Quota) -> Authority {
+    let method = caller.method();
+    if !frontend.guard().is_enforcing() || method.requirement == Requirement::ClusterAdmin {
+        return Authority::System;
+    }
+    // Frequent calls change no settings, and must not ask a custom authorizer twice.
+    let may_decide = method.requirement == Requirement::NamespaceAdmin
+        || matches!(access, MetadataAccess::Write)
+        || quota == Quota::Metadata;
+    if may_decide && caller.decide_with(Requirement::ClusterAdmin, method.name, "").await == Decision::Allow {
+        Authority::Operator
+    } else {
+        Authority::Tenant
+    }
 }
 
 /// Keeps an application from lifting a concurrency limit that an admin has set.

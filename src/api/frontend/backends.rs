@@ -17,6 +17,7 @@ use bristlecone_engine::routing::{
 };
 use bristlecone_engine::shard::TestClock;
 use bristlecone_migrate::temporal::Dialer;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
 
 use super::Frontend;
@@ -77,8 +78,8 @@ pub struct Backends {
 impl Frontend {
     /// Returns a new frontend whose calls change each workflow at most once for this batch job; see
     /// [`Router::for_batch_job`].
-    pub fn for_batch_job(&self, job_run_id: &str) -> Self {
-        let router = self.router().for_batch_job(job_run_id);
+    pub fn for_batch_job(&self, job: EntityId, job_run_id: &str) -> Self {
+        let router = self.router().for_batch_job(job_run_id).initiated_by(job);
         let workflows = self.workflows().with_router(router.clone());
         Self::new(Backends { router, workflows, ..self.backends().clone() })
     }

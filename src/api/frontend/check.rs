@@ -154,7 +154,10 @@ mod tests {
         let check = |run: Option<&WorkflowExecution>| execution(run, &limits).map(|_| ()).map_err(|r| r.message);
         assert_eq!(check(None), Err("Execution is not set on request.".into()));
         assert_eq!(check(Some(&run("", ""))), Err("WorkflowId is not set on request.".into()));
-        assert_eq!(check(Some(&run(&"w".repeat(1001), ""))), Err("WorkflowId length exceeds limit.".into()));
+        assert_eq!(
+            check(Some(&run(&"w".repeat(1001), ""))),
+            Err("WorkflowId length exceeds limit. (setting: limit.maxIDLength)".into())
+        );
         assert_eq!(check(Some(&run("w", "1"))), Err("Invalid RunId.".into()));
         assert_eq!(check(Some(&run("w", "32049b68-7872-4094-8e63-d0dd59896a83"))), Ok(()));
         assert_eq!(check(Some(&run("w", ""))), Ok(()));

@@ -186,8 +186,11 @@ impl Frontend {
     /// `RESOURCE_EXHAUSTED` if the limit is reached.
     pub(super) fn acquire_wait_permit(&self, namespace: &str) -> Result<Option<WaitPermit>> {
         let Some(call) = &self.call else { return Ok(None) };
-        let limit = self.settings_of(namespace).frontend.waits.per_node(|| self.nodes());
-        self.inner.waits.take(call.rpc, namespace, limit).map(Some).inspect_err(|_| self.refund())
+        let limit = self.settings_of(namespace).frontend.waits;
+        self.inner.waits.take(call.rpc, namespace, limit.per_node(|| self.nodes())).map(Some).ok_or_else(|| {
+            self.refund();
+            errors::too_many_long_polls(limit.setting(["frontend.namespaceCount", "frontend.globalNamespaceCount"]))
+        })
     }
 
     /// Counts a read of a namespace's archive, until the permit is dropped.
@@ -195,7 +198,7 @@ impl Frontend {
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if the namespace already has `limit` reads of this kind.
     pub(super) fn acquire_archive_permit(&self, kind: &'static str, namespace: &str, limit: u32) -> Result<WaitPermit> {
-        self.inner.waits.take(kind, namespace, Some(limit.into())).map_err(|_| errors::too_many_archive_reads())
+        self.inner.waits.take(kind, namespace, Some(limit.into())).ok_or_else(errors::too_many_archive_reads)
     }
 
     /// Counts a client's start request as in flight, until [`Start::finish`]. When the CPU is the bottleneck, work

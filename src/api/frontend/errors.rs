@@ -65,16 +65,19 @@ pub fn overloaded(reason: &str) -> Rejection {
     routing::overloaded(&format!("not accepting new workflows: {reason}"))
 }
 
-pub fn namespace_rate_exceeded() -> Rejection {
-    rate_exceeded(ResourceExhaustedScope::Namespace, "namespace rate limit exceeded")
+pub fn namespace_rate_exceeded(setting: &str) -> Rejection {
+    rate_exceeded(ResourceExhaustedScope::Namespace, &format!("namespace rate limit exceeded (setting: {setting})"))
 }
 
-pub fn service_rate_exceeded() -> Rejection {
-    rate_exceeded(ResourceExhaustedScope::System, "service rate limit exceeded")
+pub fn service_rate_exceeded(setting: &str) -> Rejection {
+    rate_exceeded(ResourceExhaustedScope::System, &format!("service rate limit exceeded (setting: {setting})"))
 }
 
 pub fn deployment_read_rate_exceeded(namespace: &str) -> Rejection {
-    let message = format!("Worker Deployment Read API rate limit exceeded for namespace {namespace:?}");
+    let message = format!(
+        "Worker Deployment Read API rate limit exceeded for namespace {namespace:?} \
+         (setting: frontend.globalNamespaceWorkerDeploymentReadRPS)"
+    );
     rate_exceeded(ResourceExhaustedScope::Unspecified, &message)
 }
 
@@ -83,11 +86,13 @@ fn rate_exceeded(scope: ResourceExhaustedScope, message: &str) -> Rejection {
 }
 
 pub fn too_many_batches() -> Rejection {
-    concurrency_limit_reached("Max concurrent batch operations is reached")
+    concurrency_limit_reached(
+        "Max concurrent batch operations is reached (setting: frontend.MaxConcurrentBatchOperationPerNamespace)",
+    )
 }
 
-pub fn too_many_long_polls() -> Rejection {
-    concurrency_limit_reached("namespace concurrent poller limit exceeded")
+pub fn too_many_long_polls(setting: &str) -> Rejection {
+    concurrency_limit_reached(&format!("namespace concurrent poller limit exceeded (setting: {setting})"))
 }
 
 pub fn too_many_archive_reads() -> Rejection {

@@ -132,7 +132,7 @@ pub(super) async fn serve(
 
     let (memory, namespace_id) = (admitted.memory(), namespace.record.id.clone());
     let passage = Arc::new(Passage { frontend, rpc, layout, kind, call, memory, namespace_id, request, pending });
-    let response = passage.pass(admitted.caller().filter(|_| is_long)).await?;
+    let response = passage.pass(admitted.caller()).await?;
     drop(permit);
     match response {
         Some(response) => Ok(response.into()),
@@ -170,6 +170,10 @@ impl Passage {
                     tokio::select! {
                         () = self.wait_while(|namespace| self.route(namespace) == Route::Queue) => {}
                         outcome = &mut ended => return outcome,
+                    }
+                    // `ended` checks the credentials only every few seconds.
+                    if let Some(caller) = waiter {
+                        Box::pin(caller.confirm_now()).await?;
                     }
                     match self.response_at_handover() {
                         Some(response) => return Ok(Some(response)),

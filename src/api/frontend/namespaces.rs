@@ -50,6 +50,12 @@ impl Frontend {
         self.check_load().map(|()| namespace)
     }
 
+    /// Makes the checks of [`Frontend::namespace_for_start`] for a call that has already been admitted.
+    pub(super) fn check_accepts_starts(&self, name: &str) -> Result<()> {
+        in_state(self.find_namespace(name)?, &OPEN)?;
+        self.check_load()
+    }
+
     /// Fails if the node is currently shedding new work.
     pub(super) fn check_load(&self) -> Result<()> {
         let health = self.health();
@@ -178,7 +184,7 @@ pub fn check_name(name: &str, limits: &Limits) -> Result<()> {
         return Err(errors::namespace_not_set());
     }
     if name.len() > limits.id_bytes_max {
-        return Err(reply::invalid_argument("Namespace length exceeds limit."));
+        return Err(reply::invalid_argument("Namespace length exceeds limit. (setting: limit.maxIDLength)"));
     }
     Ok(())
 }
@@ -202,7 +208,11 @@ pub fn check_retention(retention: Option<Duration>, settings: &Settings) -> Resu
     let retention = validate::duration(retention.as_ref()).ok().flatten();
     retention
         .filter(|retention| duration_nanos(Some(retention)) / 1_000_000 >= settings.frontend.retention_ms_min)
-        .ok_or_else(|| reply::invalid_argument("A valid retention period is not set on request."))
+        .ok_or_else(|| {
+            reply::invalid_argument(
+                "A valid retention period is not set on request. (setting: system.namespaceMinRetentionLocal)",
+            )
+        })
 }
 
 fn check_outcome_retention(key: &str, value: &str, settings: &Settings) -> Result<()> {
@@ -212,7 +222,10 @@ fn check_outcome_retention(key: &str, value: &str, settings: &Settings) -> Resul
     }
     check_retention(retention::period_of(value).map(duration), settings).map(drop).map_err(|_| {
         let minimum = settings.frontend.retention_ms_min / 1_000;
-        reply::invalid_argument(format!("{key} must be a duration such as 36h or 90d, and at least {minimum}s"))
+        reply::invalid_argument(format!(
+            "{key} must be a duration such as 36h or 90d, and at least {minimum}s \
+             (setting: system.namespaceMinRetentionLocal)"
+        ))
     })
 }
 

@@ -158,7 +158,7 @@ impl NexusCall {
             && start.payload.as_ref().map_or(0, Message::encoded_len)
                 > frontend.settings_of(&namespace.name).core.blob_bytes_max
         {
-            return Err(bad_request("input exceeds size limit"));
+            return Err(bad_request("input exceeds size limit (setting: limit.blobSize.error)"));
         }
         if frontend.guard().is_enforcing() {
             // These are the caller's credentials for this cluster. With them, a worker could act as the caller.
@@ -184,7 +184,7 @@ impl NexusCall {
         if let Outcome::Succeeded(result) = &completion.outcome
             && result.encoded_len() > settings.core.blob_bytes_max
         {
-            return Err(bad_request("result exceeds size limit"));
+            return Err(bad_request("result exceeds size limit (setting: limit.blobSize.error)"));
         }
         let completed = self.frontend.router().complete_nexus_operation(token, completion, self.call.work_deadline());
         completed.await.map_err(|rejection| HandlerError::of_completion(&rejection))
@@ -263,9 +263,9 @@ impl NexusCall {
         match rejection.code {
             code::NOT_FOUND => HandlerError::new(ErrorType::NotFound, missing),
             code::RESOURCE_EXHAUSTED => HandlerError::exposing(&rejection),
-            // The namespace may be restored, and an operation's result must not be lost by then.
+            // The namespace may be restored or undeleted, and an operation's result must not be lost by then.
             _ if freshness::detail::<NamespaceInvalidStateFailure>(&rejection)
-                .is_some_and(|it| it.state() == NamespaceState::SoftDeleted) =>
+                .is_some_and(|it| matches!(it.state(), NamespaceState::SoftDeleted | NamespaceState::Deleted)) =>
             {
                 HandlerError::new(ErrorType::Unavailable, "service unavailable")
             }
@@ -283,7 +283,10 @@ impl NexusCall {
 pub(super) fn check_operation_token(token: &str, settings: &Settings) -> Result<()> {
     let (length, limit) = (token.len(), settings.core.nexus.token_bytes_max);
     if length > limit {
-        return Err(invalid_argument(format!("operation token length exceeds allowed limit ({length}/{limit})")));
+        return Err(invalid_argument(format!(
+            "operation token length exceeds allowed limit ({length}/{limit}) \
+             (setting: component.nexusoperations.limit.operation.token.length)"
+        )));
     }
     Ok(())
 }

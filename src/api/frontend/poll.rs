@@ -52,7 +52,10 @@ pub(super) fn check_worker_names(bytes: usize, limits: &Limits) -> Result<()> {
     const NAMES: usize = 8;
     let max = limits.id_bytes_max.saturating_mul(NAMES).max(8 << 10);
     if bytes > max {
-        let text = format!("the worker's identity, instance key, version and task queue names exceed {max} bytes");
+        let text = format!(
+            "the worker's identity, instance key, version and task queue names exceed {max} bytes \
+             (setting: limit.maxIDLength)"
+        );
         return Err(reply::invalid_argument(text));
     }
     Ok(())

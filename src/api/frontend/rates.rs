@@ -62,6 +62,20 @@ impl Quota {
     /// The quota of clients' long polls, which are rejected before workers' task polls.
     pub const LONG_POLL: Self = Self::Execution(LEVELS - 1);
 
+    /// Returns the names of the settings for a namespace's limit: per node, and for the whole cluster.
+    fn settings(self) -> [&'static str; 2] {
+        match self {
+            Self::Execution(_) | Self::DeploymentRead | Self::Operator | Self::Exempt => {
+                ["frontend.namespaceRPS", "frontend.globalNamespaceRPS"]
+            }
+            Self::Visibility => ["frontend.namespaceRPS.visibility", "frontend.globalNamespaceRPS.visibility"],
+            Self::Metadata => [
+                "frontend.namespaceRPS.namespaceReplicationInducingAPIs",
+                "frontend.globalNamespaceRPS.namespaceReplicationInducingAPIs",
+            ],
+        }
+    }
+
     /// Returns the buckets that a call takes tokens from. Only the first decides whether the call is admitted.
     fn buckets(self) -> Range<usize> {
         match self {
@@ -124,10 +138,11 @@ impl Rates {
             Quota::Visibility => (settings.visibility_rps, settings.visibility_burst, Quota::Execution(1)),
             Quota::Metadata => (settings.metadata_rps, settings.metadata_burst, Quota::Execution(1)),
         };
+        let setting = rate.setting(quota.settings());
         let of_namespace = namespace.zip(rate.per_node(&nodes)).map(|(namespace, rate)| {
             self.take(self.buckets(namespace), quota, rate, burst).ok_or_else(|| {
                 metrics::counter!("service_rate_limited", "scope" => "namespace").increment(1);
-                errors::namespace_rate_exceeded()
+                errors::namespace_rate_exceeded(setting)
             })
         });
         let of_namespace = of_namespace.transpose()?;
@@ -135,7 +150,7 @@ impl Rates {
         let Some(of_node) = self.take(Arc::clone(&self.node), node_quota, rate, NODE_BURST) else {
             Tokens([of_namespace, None]).refund();
             metrics::counter!("service_rate_limited", "scope" => "node").increment(1);
-            return Err(errors::service_rate_exceeded());
+            return Err(errors::service_rate_exceeded(settings.rps.setting(["frontend.rps", "frontend.globalRPS"])));
         };
         Ok(Tokens([of_namespace, Some(of_node)]))
     }
@@ -217,7 +232,7 @@ mod tests {
         let (rates, settings) = (Rates::default(), settings());
         assert_eq!(count(&rates, 1, &settings), 20);
         let rejected = rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect_err("none is left");
-        assert_eq!(rejected, errors::namespace_rate_exceeded());
+        assert_eq!(rejected, errors::namespace_rate_exceeded("frontend.namespaceRPS"));
         tokio::time::advance(Duration::from_millis(500)).await;
         assert_eq!(count(&rates, 1, &settings), 5);
         assert!(rates.admit(Some("other"), Quota::Execution(1), &settings, || 3).is_ok());
@@ -254,7 +269,7 @@ mod tests {
         let rates = Rates::default();
         assert_eq!(count(&rates, 1, &settings), 10);
         let rejection = |quota| rates.admit(None, quota, &settings, || 3).err();
-        assert_eq!(rejection(Quota::Visibility), Some(errors::service_rate_exceeded()));
+        assert_eq!(rejection(Quota::Visibility), Some(errors::service_rate_exceeded("frontend.rps")));
         assert_eq!(rejection(Quota::Execution(0)), None);
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bristlecone_base::memory;
 use bristlecone_engine::metadata::NamespaceEntry;
-use bristlecone_machine::schedule::{LIST_INFO, NAMESPACE_DIVISION, WORKFLOW_TYPE, complete_ranges};
+use bristlecone_machine::schedule::{self, LIST_INFO, NAMESPACE_DIVISION, WORKFLOW_TYPE, complete_ranges};
 use bristlecone_machine::{reply, validate};
 use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::temporal::api::common::v1::{Memo, SearchAttributes};
@@ -17,7 +17,16 @@ use bristlecone_query::{Expr, Query};
 use super::{Frontend, Result, check, errors};
 
 /// Search attributes that the server sets on a schedule and hides from list responses.
-const INTERNAL_ATTRIBUTES: [&str; 2] = ["TemporalNamespaceDivision", "TemporalSchedulePaused"];
+const INTERNAL_ATTRIBUTES: [&str; 6] = [
+    "TemporalNamespaceDivision",
+    "TemporalSchedulePaused",
+    schedule::NEXT_ACTION_TIME,
+    schedule::RUNNING_WORKFLOWS,
+    schedule::BUFFERED_STARTS,
+    schedule::PARTIAL_SPEC,
+];
+/// The name of [`schedule::IDLE_CLOSE_TIME`] in a list entry, which has no field for it.
+const IDLE_CLOSE_TIME: &str = "ScheduleIdleCloseTime";
 
 /// Returns the error for a request without a schedule id.
 pub(super) fn empty_id() -> Rejection {
@@ -93,20 +102,24 @@ fn collect_names<'a>(expr: &'a Expr, names: &mut Vec<&'a str>) {
     }
 }
 
-/// Converts a schedule's visibility record into its list entry.
-pub(super) fn list_entry(record: WorkflowExecutionInfo) -> ScheduleListEntry {
+/// Converts a schedule's visibility record into its list entry. `now` is in Unix nanoseconds.
+pub(super) fn list_entry(record: WorkflowExecutionInfo, namespace_id: &str, now: i64) -> ScheduleListEntry {
     let workflow_id = record.execution.map(|execution| execution.workflow_id).unwrap_or_default();
+    let schedule_id = EntityKind::Schedule.business_id_in(&workflow_id).unwrap_or(&workflow_id).to_owned();
+    let attributes = record.search_attributes.as_ref();
+    let is_spec_partial = attributes.is_some_and(|all| all.indexed_fields.contains_key(schedule::PARTIAL_SPEC));
     let mut memo = record.memo.unwrap_or_default();
     let info =
         memo.fields.remove(LIST_INFO).and_then(|info| memory::shape::decode_nested::<ScheduleListInfo>(info.data).ok());
     let info = info.map(|mut info| {
+        schedule::refresh_listed_times(&mut info, (namespace_id, &schedule_id), is_spec_partial, now);
         if let Some(spec) = &mut info.spec {
             complete_ranges(spec);
         }
         info
     });
     ScheduleListEntry {
-        schedule_id: EntityKind::Schedule.business_id_in(&workflow_id).unwrap_or(&workflow_id).to_owned(),
+        schedule_id,
         memo: Some(memo).filter(|memo: &Memo| !memo.fields.is_empty()),
         search_attributes: record.search_attributes.and_then(without_internal),
         info,
@@ -115,6 +128,9 @@ pub(super) fn list_entry(record: WorkflowExecutionInfo) -> ScheduleListEntry {
 
 fn without_internal(mut attributes: SearchAttributes) -> Option<SearchAttributes> {
     attributes.indexed_fields.retain(|name, _| !INTERNAL_ATTRIBUTES.contains(&name.as_str()));
+    if let Some(time) = attributes.indexed_fields.remove(schedule::IDLE_CLOSE_TIME) {
+        attributes.indexed_fields.entry(IDLE_CLOSE_TIME.to_owned()).or_insert(time);
+    }
     (!attributes.indexed_fields.is_empty()).then_some(attributes)
 }
 
@@ -163,7 +179,7 @@ mod tests {
             }),
             ..WorkflowExecutionInfo::default()
         };
-        let entry = list_entry(record);
+        let entry = list_entry(record, "namespace-id", 0);
         assert_eq!((entry.schedule_id.as_str(), entry.memo, entry.search_attributes), ("daily", None, None));
         let info = entry.info.expect("the entry has info");
         let hours = info.spec.map(|spec| spec.structured_calendar[0].hour.clone());

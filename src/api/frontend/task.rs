@@ -1,6 +1,7 @@
 //! Resolves a worker's task token, or an activity's ids, to the entity that owns the task.
 
 use bristlecone_base::token::{BadToken, Token};
+use bristlecone_engine::metadata::token_keys;
 use bristlecone_machine::reply;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{
@@ -48,9 +49,16 @@ impl Frontend {
 
     fn imported_task(&self, token: &[u8]) -> Option<TaskToken> {
         TaskToken::parse(token)
-            .filter(|task| self.has_migrated(&task.namespace_id))
+            .filter(|task| self.accepts_unsigned_tokens(&task.namespace_id))
             .filter(|task| check::workflow_id(&task.workflow_id, &self.settings().core).is_ok())
             .filter(|task| !task.run_id.is_empty() && check::run_id(&task.run_id).is_ok())
+    }
+
+    /// Temporal's tokens expire with the key that signed ours at the cutover, so a rotation ends all earlier tokens.
+    fn accepts_unsigned_tokens(&self, namespace_id: &str) -> bool {
+        let meta = self.meta();
+        let migration = meta.namespace_by_id(namespace_id).and_then(|entry| entry.record.migration.as_ref());
+        migration.is_some_and(|it| token_keys::accepts_tokens_from(&meta.cluster, it.takeover_time, self.wall()))
     }
 
     fn has_migrated(&self, namespace_id: &str) -> bool {

@@ -67,6 +67,8 @@ impl Frontend {
         let after = if token.is_empty() { Bytes::new() } else { self.open_page_token(namespace, query_hash, token)? };
         let max = self.settings_of(&namespace.name).frontend.visibility_page_max.clamp(1, PAGE_ROWS_MAX);
         let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=max).contains(size)).unwrap_or(max);
+        let resolved = self.namespace_data().resolve_workers(&namespace.id, filter, call.work_deadline()).await?;
+        let filter = resolved.as_ref().unwrap_or(filter);
         let page = self.visibility().list_in_time(&namespace.id, filter, rows_max, after, call.work_deadline()).await?;
         // As in Temporal, a full page always has a next page, which may be empty.
         let is_full = page.is_truncated || page.rows.len() >= rows_max as usize;
@@ -98,6 +100,8 @@ impl Frontend {
         namespace: &record::Namespace,
         filter: &Filter,
     ) -> Result<CountWorkflowExecutionsResponse> {
+        let resolved = self.namespace_data().resolve_workers(&namespace.id, filter, call.work_deadline()).await?;
+        let filter = resolved.as_ref().unwrap_or(filter);
         let counted = self.visibility().count(&namespace.id, filter, call.work_deadline()).await?;
         let groups = match filter.group_by {
             None => Vec::new(),

@@ -13,8 +13,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{Result, errors};
-
 /// The key of a counter: an RPC name and a namespace name.
 type Kind = (&'static str, String);
 
@@ -34,18 +32,16 @@ pub(super) struct WaitPermit {
 
 impl WaitLimiter {
     /// Acquires a permit for a long poll. A `limit` of `None` means no limit.
-    ///
-    /// # Errors
-    /// `RESOURCE_EXHAUSTED` if the limit for this RPC and namespace is reached.
-    pub fn take(&self, rpc: &'static str, namespace: &str, limit: Option<f64>) -> Result<WaitPermit> {
+    /// Returns `None` if the limit for this RPC and namespace is reached.
+    pub fn take(&self, rpc: &'static str, namespace: &str, limit: Option<f64>) -> Option<WaitPermit> {
         let kind = (rpc, namespace.to_owned());
         let mut counts = self.counts.lock();
         let count = counts.get(&kind).map_or(1, |count| count + 1);
         if limit.is_some_and(|limit| count as f64 > limit) {
-            return Err(errors::too_many_long_polls());
+            return None;
         }
         counts.insert(kind.clone(), count);
-        Ok(WaitPermit { kind, counts: Arc::clone(&self.counts) })
+        Some(WaitPermit { kind, counts: Arc::clone(&self.counts) })
     }
 }
 
@@ -69,18 +65,18 @@ mod tests {
         let waits = WaitLimiter::default();
         let take = |rpc, namespace| waits.take(rpc, namespace, Some(2.0));
         let held = [take("QueryWorkflow", "a"), take("QueryWorkflow", "a")];
-        assert_eq!(take("QueryWorkflow", "a").err(), Some(errors::too_many_long_polls()));
-        assert!(take("QueryWorkflow", "b").is_ok() && take("PollWorkflowTaskQueue", "a").is_ok());
-        assert!(waits.take("QueryWorkflow", "a", None).is_ok(), "without a limit");
+        assert!(take("QueryWorkflow", "a").is_none());
+        assert!(take("QueryWorkflow", "b").is_some() && take("PollWorkflowTaskQueue", "a").is_some());
+        assert!(waits.take("QueryWorkflow", "a", None).is_some(), "without a limit");
         drop(held);
         assert!(waits.counts.lock().is_empty());
-        assert!(take("QueryWorkflow", "a").is_ok());
+        assert!(take("QueryWorkflow", "a").is_some());
     }
 
     #[test]
     fn limit_below_one_rejects_all_and_leaks_nothing() {
         let waits = WaitLimiter::default();
-        assert!(waits.take("QueryWorkflow", "a", Some(0.5)).is_err());
+        assert!(waits.take("QueryWorkflow", "a", Some(0.5)).is_none());
         assert!(waits.counts.lock().is_empty());
     }
 }

@@ -17,6 +17,8 @@ use bristlecone_query::{Expr, Literal, Operator, Query, Test, parse_datetime};
 
 use super::{Frontend, Result};
 
+const SYSTEM_QUEUE_PREFIX: &str = "temporal-sys-";
+
 /// The value of a worker's attribute. An empty string or an unset time counts as null.
 enum Attribute {
     Text(String),
@@ -30,6 +32,13 @@ impl Frontend {
             self.workers().record_heartbeats(&namespace.id, heartbeats)?;
         }
         Ok(())
+    }
+
+    /// Returns the latest heartbeats of a namespace's workers. A system worker is one that polls a system task queue.
+    pub(super) async fn listed_workers(&self, namespace_id: &str, with_system: bool) -> Result<Vec<WorkerHeartbeat>> {
+        let mut workers = self.workers().heartbeats(namespace_id).await?;
+        workers.retain(|worker| with_system || !worker.task_queue.starts_with(SYSTEM_QUEUE_PREFIX));
+        Ok(workers)
     }
 }
 

@@ -122,7 +122,9 @@ fn unframe(body: Bytes, encoding: Encoding, bytes_max: usize) -> Result<Bytes, S
     };
     let length = u32::from_be_bytes(*length) as usize;
     if length > bytes_max {
-        let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
+        let text = format!(
+            "grpc: received message larger than max ({length} vs. {bytes_max}) (setting: limit.blobSize.error)"
+        );
         return Err(Status::resource_exhausted(text));
     }
     if message.len() != length {
@@ -147,7 +149,9 @@ fn decompress(mut decoder: impl Read, compressed_bytes: usize, bytes_max: usize)
             memory::charge_request(compressed_bytes.max(message.len()), 0).map_err(|full| status::of(full.into()))?;
             let read = decoder.by_ref().take(step as u64).read_to_end(&mut message).map_err(corrupt)?;
             if message.len() > bytes_max {
-                let text = format!("grpc: message after decompression larger than max {bytes_max}");
+                let text = format!(
+                    "grpc: message after decompression larger than max {bytes_max} (setting: limit.blobSize.error)"
+                );
                 return Err(Status::resource_exhausted(text));
             }
             if read < step {

@@ -141,7 +141,10 @@ async fn oversized_request_gets_the_error_that_sdks_expect() {
         let (code, message) = outcome(client.signal_workflow_execution(request("accept", bytes))).await;
         assert_eq!(code, Code::ResourceExhausted, "{message}");
         let bytes = request("accept", bytes).get_ref().encoded_len();
-        assert_eq!(message, format!("grpc: received message larger than max ({bytes} vs. 4194304)"));
+        assert_eq!(
+            message,
+            format!("grpc: received message larger than max ({bytes} vs. 4194304) (setting: limit.blobSize.error)")
+        );
     }
     let overhead = request("accept", REQUEST_BYTES_MAX).get_ref().encoded_len() - REQUEST_BYTES_MAX;
     let fits = REQUEST_BYTES_MAX - overhead;
@@ -156,7 +159,10 @@ async fn size_limit_applies_after_decompression() {
         assert_eq!(small, (Code::Ok, String::new()), "{encoding:?}");
         let (code, message) = outcome(client.signal_workflow_execution(request("accept", 16 << 20))).await;
         assert_eq!(code, Code::ResourceExhausted, "{encoding:?}: {message}");
-        assert_eq!(message, "grpc: message after decompression larger than max 4194304", "{encoding:?}");
+        assert_eq!(
+            message, "grpc: message after decompression larger than max 4194304 (setting: limit.blobSize.error)",
+            "{encoding:?}"
+        );
     }
 }
 
@@ -165,7 +171,7 @@ async fn a_lower_size_limit_also_applies_after_decompression() {
     let mut client = client_of(mpsc::unbounded_channel().0, 1 << 10).await.send_compressed(CompressionEncoding::Zstd);
     let (code, message) = outcome(client.signal_workflow_execution(request("accept", 1 << 20))).await;
     assert_eq!(code, Code::ResourceExhausted, "{message}");
-    assert_eq!(message, "grpc: message after decompression larger than max 1024");
+    assert_eq!(message, "grpc: message after decompression larger than max 1024 (setting: limit.blobSize.error)");
 }
 
 #[tokio::test]

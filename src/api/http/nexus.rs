@@ -131,7 +131,7 @@ impl Exchange<'_> {
         let body =
             self.transfer.read(self.body_bytes_max, Sender::of(caller.caller())).await.map_err(
                 |error| match error {
-                    UploadError::TooLarge => bad_request(too_large),
+                    UploadError::TooLarge => bad_request(format!("{too_large} (setting: limit.blobSize.error)")),
                     UploadError::Rejected(rejection) => HandlerError::concealing(&rejection),
                 },
             )?;

@@ -53,7 +53,7 @@ impl Transfer {
     /// The same, and `INVALID_ARGUMENT` for a body that is too large.
     pub async fn read_json(&mut self, bytes_max: usize, sender: Sender) -> Result<Bytes, Rejection> {
         self.read(bytes_max, sender).await.map_err(|error| match error {
-            UploadError::TooLarge => invalid_argument("http: request body too large"),
+            UploadError::TooLarge => invalid_argument("http: request body too large (setting: limit.blobSize.error)"),
             UploadError::Rejected(rejection) => rejection,
         })
     }

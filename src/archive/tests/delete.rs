@@ -73,3 +73,10 @@ async fn records_are_deleted_although_their_histories_were_removed_by_hand() {
     delete(&fixture, None).await.expect("deleted");
     assert_eq!(listed(&fixture).await, [other]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_run_id_does_not_select_every_run() {
+    let (fixture, runs) = archived().await;
+    assert!(matches!(delete(&fixture, Some("")).await, Err(Error::Invalid(_))));
+    assert_eq!(listed(&fixture).await, runs);
+}

@@ -6,6 +6,7 @@
 //! access to the current destination.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_engine::routing::Result;
@@ -25,6 +26,21 @@ use super::status::{current_key, describe_keys};
 const UNENCRYPTED: &str = "backups are not encrypted, and they contain all payloads and the key that signs task \
                            tokens; start the nodes with --backup-key-file to encrypt them";
 
+/// The longest wait for each check of the current destination, when only its schedule changes.
+const RESCHEDULE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a destination is checked for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// A single backup.
+    Run,
+    /// A schedule. The current destination is accepted even if it fails, because pruning may be the remedy.
+    Schedule {
+        /// The nodes need permission to delete.
+        prunes: bool,
+    },
+}
+
 /// The members' access to a destination.
 #[derive(Debug, Default)]
 pub struct Access {
@@ -40,7 +56,6 @@ pub struct Access {
 
 impl BackupAgent {
     /// Checks `destination`, or the current one if it is empty. Returns the target, and notes for the operator.
-    /// Permission to delete is needed only if the cluster `prunes`.
     ///
     /// # Errors
     /// - `INVALID_ARGUMENT`: the URI is malformed or missing.
@@ -50,7 +65,7 @@ impl BackupAgent {
     pub fn check_destination<'a>(
         &'a self,
         destination: &'a str,
-        prunes: bool,
+        purpose: Purpose,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<(Target, Vec<String>)>> {
         Box::pin(async move {
@@ -76,11 +91,18 @@ impl BackupAgent {
                 }
             }
             let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == uri);
-            let access = match self.probe_members(&uri, deadline).await {
-                Err(_) if is_current => self.check_access(&uri, "", deadline).await,
+            let rescheduled = view.backup.target.as_ref().filter(|_| is_current && purpose != Purpose::Run);
+            let limit = || rescheduled.map_or(deadline, |_| deadline.min(Instant::now() + RESCHEDULE_CHECK_TIMEOUT));
+            let access = match self.probe_members(&uri, limit()).await {
+                Err(_) if is_current => self.check_access(&uri, "", limit()).await,
                 access => access?,
             };
-            let mut notes = access.accept(is_current, prunes)?;
+            if let Some(current) = rescheduled.filter(|_| access.is_outnumbered()) {
+                let failures =
+                    access.unable.values().take(1).map(|it| format!("backups are failing on {}", it.message));
+                return Ok((current.clone(), failures.collect()));
+            }
+            let mut notes = access.accept(is_current, purpose == Purpose::Schedule { prunes: true })?;
             let reports = access.able;
             let key_id = reports.values().next().map(current_key).unwrap_or_default().to_string();
             if reports.values().any(|report| current_key(report) != key_id) {

@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+pub use self::destination::Purpose;
 pub use self::status::{
     current_as_of, damage_warnings, foreign_point_warning, overdue, restorable, verification_overdue,
 };

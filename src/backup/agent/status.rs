@@ -30,7 +30,15 @@ impl BackupAgent {
         let state = (*self.ctx.meta.view().backup).clone();
         let nodes = if state.target.is_some() { self.reports().await } else { BTreeMap::new() };
         let now = self.ctx.clock.wall();
-        let warnings = warnings(&state, &nodes, self.settings(), now);
+        let mut warnings = warnings(&state, &nodes, self.settings(), now);
+        let inherited = state.inherited.as_ref().filter(|_| !self.ctx.meta.view().is_held());
+        warnings.extend(inherited.and_then(|inherited| inherited.target.as_ref()).map(|target| {
+            format!(
+                "backup not continued: before the restore, scheduled backups went to {}; repeat `bristlecone cluster \
+                 resume` to continue them, or run `bristlecone backup schedule` with --to or --off",
+                target.uri
+            )
+        }));
         BackupStatusResponse { state: Some(state), nodes, warnings, now: Some(timestamp(now)) }
     }
 

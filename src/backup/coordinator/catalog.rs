@@ -229,7 +229,17 @@ impl Catalog {
     }
 
     fn wants_full(&self, state: &State) -> bool {
-        self.is_pending(state, state.full_run) && self.newest_base().is_none_or(|base| base.run < state.full_run)
+        let is_requested =
+            self.is_pending(state, state.full_run) && self.newest_base().is_none_or(|base| base.run < state.full_run);
+        is_requested || self.retired_keys_in_use().next().is_some()
+    }
+
+    /// Returns the ids of the replaced keys that a new restore point would need.
+    pub fn retired_keys_in_use(&self) -> impl Iterator<Item = &str> {
+        // A change of the key abandons the upload, so an upload always has the current key.
+        let has_old_base = self.progress.base.is_some() && self.finished_upload().is_none();
+        let keys = self.progress.retired_keys.iter();
+        keys.filter(move |key| has_old_base && key.needed_before.is_none()).map(|key| key.id.as_str())
     }
 
     fn is_pending(&self, state: &State, run: u64) -> bool {
@@ -537,6 +547,9 @@ impl Catalog {
             progress.writers.drain(..unneeded);
             let previous_point = progress.point.as_ref().and_then(|point| point.time);
             progress.base = Some(BaseProgress { previous_point, ..upload });
+            for key in &mut progress.retired_keys {
+                key.needed_before.get_or_insert(timestamp(cut.time));
+            }
         }
         let time = Some(timestamp(cut.time));
         progress.oldest = progress.oldest.or(time);

@@ -134,7 +134,12 @@ impl Session<'_> {
                 return;
             }
             catalog.add_children(&positions);
-            if reports.unshipped_bytes_per_node(&view) > bytes_max {
+            let keys = self.agent.context().keys.as_ref();
+            // The operator may no longer have a key that was removed from the file.
+            let is_removed = |id| keys.is_some_and(|keys| keys.encrypting_with(id).is_none());
+            if catalog.retired_keys_in_use().any(is_removed) {
+                catalog.break_chain(state, "the key of the last base is no longer in --backup-key-file");
+            } else if reports.unshipped_bytes_per_node(&view) > bytes_max {
                 catalog.break_chain(
                     state,
                     &format!("the unstored log exceeded bristlecone.backupMaxUnshippedBytes ({bytes_max})"),

@@ -16,7 +16,7 @@ use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::backup::verify_interval;
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{Gap, Pass, PointSummary, Progress, ReadBack, Verification};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::runtime::{Clock, UnixNanos};
 use prost_types::Timestamp;
 use tokio::time::{Instant, sleep};
 
@@ -61,8 +61,10 @@ impl Session<'_> {
             }
             let is_due = self.is_verification_due(&progress, newest, tick);
             let keep = self.state().schedule.and_then(|schedule| Duration::try_from(schedule.keep?).ok());
-            let is_prune_due =
-                keep.is_some_and(|keep| pruning.is_over() && self.age(progress.pruned) >= PRUNE_INTERVAL.min(keep / 2));
+            // A shorter --keep is the remedy for a full destination, so a new schedule does not wait for the interval.
+            let is_rescheduled = self.age(self.state().configured) < self.age(progress.pruned);
+            let is_prune_due = pruning.is_over()
+                && keep.is_some_and(|keep| is_rescheduled || self.age(progress.pruned) >= PRUNE_INTERVAL.min(keep / 2));
             // The two take turns. Otherwise frequent bases and new coordinators would keep pruning from ever finishing.
             let is_prunes_turn = is_prune_due
                 && progress
@@ -201,7 +203,9 @@ impl Session<'_> {
     }
 
     async fn prune(&self, keep: Duration) -> Attempt {
-        let (repository, now, (limits, _charge)) = (self.repository()?, self.now(), self.agent.read_limits());
+        // A jump of the clock that no majority confirms must not expire anything.
+        let now = self.now().min(self.clocks.wall());
+        let (repository, (limits, _charge)) = (self.repository()?, self.agent.read_limits());
         let began = self.read(|catalog| self.resumable_since(catalog.progress().pruning.as_ref()));
         if began.is_none() {
             self.begin_pass(PassKind::Prune, now);

@@ -104,6 +104,11 @@ async fn a_point_from_a_wrong_clock_does_not_displace_the_current_backup() {
     source.advance(48 * HOUR);
     prune(&source, 1, false).await.unwrap();
     assert_eq!(assert_all_points_restore(&source).await, [current, future]);
+
+    // Nor does it hide that the current one is incomplete.
+    let base = source.repository.all_points().await.unwrap().remove(0).base_id;
+    source.blobs.remove(&source.names(&format!("{base}/2-")).remove(0));
+    assert!(matches!(prune(&source, 1, false).await, Err(Error::Missing(_))));
 }
 
 #[tokio::test]
@@ -171,4 +176,11 @@ async fn a_lease_protects_a_reader_until_it_expires() {
     assert!(source.names(".lease").is_empty());
     let error = source.repository.with_lease(&points[1], read(HOUR), Result::is_err).await.unwrap_err();
     assert!(error.to_string().contains("was pruned"), "{error}");
+}
+
+#[tokio::test]
+async fn an_intact_point_at_the_start_of_the_retention_does_not_excuse_an_incomplete_newest_one() {
+    let (source, _) = three_days().await;
+    source.blobs.remove(source.names(".chunk").last().unwrap());
+    assert!(matches!(prune(&source, 36, false).await, Err(Error::Missing(_))));
 }

@@ -1,6 +1,7 @@
 //! Formats settings in the syntax of `--set`. Each function is the inverse of the parser of the same name in `keys`.
 
 use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
+use bristlecone_machine::schedule::ScheduleLimits;
 use serde_json::{Value, json};
 
 pub(super) use self::{number as chunk_events, number as payload_bytes};
@@ -59,5 +60,16 @@ pub(super) fn retry_defaults(defaults: &RetryDefaults) -> String {
         defaults.intervals_max,
         defaults.backoff_coefficient,
         defaults.attempts_max
+    )
+}
+
+/// Has the same form as [`retry_defaults`].
+pub(super) fn schedule_limits(limits: &ScheduleLimits) -> String {
+    format!(
+        r#"{{"IdleTime": "{}", "MaxBufferSize": {}, "DefaultCatchupWindow": "{}", "MinCatchupWindow": "{}"}}"#,
+        milliseconds(&limits.idle_ms),
+        limits.buffer_max,
+        milliseconds(&limits.catchup_ms_default),
+        milliseconds(&limits.catchup_ms_min)
     )
 }

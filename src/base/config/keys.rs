@@ -7,6 +7,7 @@ use anyhow::{Context, anyhow};
 use bristlecone_machine::budget::CHUNK_EVENTS_MAX;
 use bristlecone_machine::context::{CallbackAddress, PAYLOAD_BYTES_MAX, RetryDefaults};
 use bristlecone_machine::nexus;
+use bristlecone_machine::schedule::{BUFFER_MAX, ScheduleLimits};
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value};
 
@@ -106,6 +107,7 @@ pub fn fields(key: &Key) -> Option<&'static [&'static str]> {
     match key.name {
         "component.callbacks.allowedAddresses" => Some(&["Pattern", "AllowInsecure"]),
         "history.outboundQueue.circuitBreakerSettings" => Some(&["MaxRequests", "Interval", "Timeout"]),
+        "scheduler.tweakables" => Some(&["IdleTime", "MaxBufferSize", "DefaultCatchupWindow", "MinCatchupWindow"]),
         "history.defaultActivityRetryPolicy" | "history.defaultWorkflowRetryPolicy" => {
             Some(&["InitialIntervalInSeconds", "MaximumIntervalCoefficient", "BackoffCoefficient", "MaximumAttempts"])
         }
@@ -300,6 +302,8 @@ keys! {
     "frontend.searchAttributesTotalSizeLimit": Namespace, number, core.search_attributes_bytes_max;
     /// Maximum number of links per request.
     "frontend.maxlinksPerRequest": Namespace, number, core.links_max;
+    /// Maximum number of links of a standalone activity or Nexus operation.
+    "chasm.maxLinksPerComponent": Namespace, number, core.standalone_links_max;
     /// Maximum size of one link, in bytes.
     "frontend.linkMaxSize": Namespace, number, core.link_bytes_max;
     /// Whether batch operations are enabled.
@@ -362,6 +366,10 @@ keys! {
     "system.enableReadFromVisibilityArchival": Cluster, flag, frontend.read_archived_records;
     /// Minimum retention period of a namespace.
     "system.namespaceMinRetentionLocal": Cluster, milliseconds, frontend.retention_ms_min;
+    /// How long a shortened retention, or archival that was turned off, deletes nothing more and can be undone.
+    "bristlecone.retentionGracePeriod": Namespace, milliseconds, grace.retention_ms;
+    /// How long no timeout fires after a hold ends or a namespace is undeleted, so that workers can reconnect.
+    "bristlecone.resumeGracePeriod": Cluster, milliseconds, grace.resume_ms;
     /// How long a run may outlast its retention: the pause between sweeps for expired runs.
     "history.retentionTimerJitterDuration": Cluster, milliseconds, closed_runs.sweep_interval_ms;
     /// How long a closed run may wait before it is archived, so that visibility records are uploaded in batches.
@@ -476,6 +484,8 @@ keys! {
     "frontend.enableSchedules": Namespace, flag, frontend.schedules;
     /// Maximum workflow starts per second by a namespace's schedules, across the cluster, or 0 for no limit.
     "worker.schedulerNamespaceStartWorkflowRPS": Namespace, rate, core.schedule_starts_per_second;
+    /// How long an idle schedule is kept (0: forever), the size of its buffer (capped at 1,000), and catchup windows.
+    "scheduler.tweakables": Namespace, schedule_limits, core.schedules;
     /// Whether standalone activities are enabled.
     "activity.enableStandalone": Namespace, flag, frontend.standalone_activities;
     /// Whether the response to a start may include the first workflow task.
@@ -668,6 +678,28 @@ fn retry_defaults(defaults: &mut RetryDefaults, value: &Value) -> anyhow::Result
         set.with_context(|| name.clone())?;
     }
     *defaults = given;
+    Ok(())
+}
+
+/// Parses a map of schedule settings. Missing fields get their built-in defaults.
+fn schedule_limits(limits: &mut ScheduleLimits, value: &Value) -> anyhow::Result<()> {
+    let fields = value.as_object().ok_or_else(|| anyhow!("{value} is not a map"))?;
+    let mut given = ScheduleLimits::default();
+    for (name, value) in fields {
+        let set = match name.to_ascii_lowercase().as_str() {
+            "idletime" => milliseconds(&mut given.idle_ms, value),
+            "maxbuffersize" => number(&mut given.buffer_max, value),
+            "defaultcatchupwindow" => milliseconds(&mut given.catchup_ms_default, value),
+            "mincatchupwindow" => milliseconds(&mut given.catchup_ms_min, value),
+            _ => Ok(()),
+        };
+        set.with_context(|| name.clone())?;
+    }
+    // In Temporal, 0 means no limit.
+    if !(1..=BUFFER_MAX).contains(&given.buffer_max) {
+        given.buffer_max = BUFFER_MAX;
+    }
+    *limits = given;
     Ok(())
 }
 

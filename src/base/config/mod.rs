@@ -76,6 +76,8 @@ pub struct Settings {
     pub outbound: OutboundSettings,
     /// When closed runs are archived and purged.
     pub closed_runs: ClosedRunSettings,
+    /// The grace periods after a hold and after a shortened retention.
+    pub grace: GraceSettings,
     /// What a namespace may use in the whole cluster.
     pub quotas: QuotaSettings,
 }
@@ -115,6 +117,21 @@ pub struct ClosedRunSettings {
 impl Default for ClosedRunSettings {
     fn default() -> Self {
         Self { archive_delay_ms: 5_000, sweep_interval_ms: 60_000 }
+    }
+}
+
+/// Grace periods in milliseconds, or 0 for none. The metadata leader reads them when a period begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GraceSettings {
+    /// How long no timeout fires after a hold or an undeletion (`bristlecone.resumeGracePeriod`).
+    pub resume_ms: i64,
+    /// How long a shortened retention deletes nothing more (`bristlecone.retentionGracePeriod`).
+    pub retention_ms: i64,
+}
+
+impl Default for GraceSettings {
+    fn default() -> Self {
+        Self { resume_ms: 30_000, retention_ms: 24 * 3_600_000 }
     }
 }
 
@@ -297,6 +314,11 @@ impl DistributedLimit {
     pub fn per_node(self, nodes: impl FnOnce() -> usize) -> Option<f64> {
         let limit = if self.cluster > 0.0 { self.cluster / nodes().max(1) as f64 } else { self.node };
         (limit > 0.0).then_some(limit)
+    }
+
+    /// Returns the name of the setting that is in effect, given the names for `node` and `cluster`.
+    pub fn setting(self, [node, cluster]: [&'static str; 2]) -> &'static str {
+        if self.cluster > 0.0 { cluster } else { node }
     }
 }
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::keys::{self, Key};
 use super::problem::Severity;
 
-/// All keys of Temporal's server v1.31.2, whether or not they are supported here. Sorted, ignoring case.
+/// All keys of Temporal's server v1.31.2 and v1.32.1, whether or not they are supported here. Sorted, ignoring case.
 const KNOWN: &str = include_str!("known.txt");
 /// Keys that exist only in earlier releases (since v1.0) or in later ones.
 const OTHER_RELEASES: &str = include_str!("other_releases.txt");
@@ -25,12 +25,12 @@ const ALIASES: [(&str, &str); 11] = [
     ("system.timeSkippingMaxSkipPerSession", "frontend.WorkflowTimeSkippingMaxSkipPerSession"),
 ];
 
-/// A key newer than [`KNOWN`] that chooses between Temporal's two schedulers. The Go SDK's test environment sets it.
-const SCHEDULER_ROLLOUT: &str = "history.chasmSchedulerCreationRolloutPercent";
-
 /// The keys without effect that the SDKs' test environments pass to every development server.
-const SET_BY_SDKS: [&str; 3] =
-    ["frontend.enableServerVersionCheck", "system.forceSearchAttributesCacheRefreshOnRead", SCHEDULER_ROLLOUT];
+const SET_BY_SDKS: [&str; 3] = [
+    "frontend.enableServerVersionCheck",
+    "system.forceSearchAttributesCacheRefreshOnRead",
+    "history.chasmSchedulerCreationRolloutPercent",
+];
 
 /// Keys for features that are always enabled here, each with a description of the feature.
 const ALWAYS_ON: [(&str, &str); 11] = [
@@ -56,7 +56,7 @@ pub enum KeyKind {
     Alias(&'static Key),
     /// A feature that cannot be disabled, with its description.
     AlwaysOn(&'static str),
-    /// A key of Temporal v1.31 that has no counterpart here.
+    /// A key of Temporal v1.31 or v1.32 that has no counterpart here.
     NoEffect,
     /// A key that exists only in other Temporal releases.
     OtherRelease,
@@ -75,7 +75,7 @@ pub fn classify(name: &str) -> KeyKind {
         KeyKind::Alias(key)
     } else if let Some(feature) = lookup(&ALWAYS_ON) {
         KeyKind::AlwaysOn(feature)
-    } else if is_known(name) || name.eq_ignore_ascii_case(SCHEDULER_ROLLOUT) {
+    } else if is_known(name) {
         KeyKind::NoEffect
     } else if contains_key(OTHER_RELEASES, name) {
         KeyKind::OtherRelease
@@ -137,7 +137,7 @@ pub(super) fn is_set_by_sdks(name: &str) -> bool {
     SET_BY_SDKS.iter().any(|key| key.eq_ignore_ascii_case(name))
 }
 
-/// Returns whether Temporal v1.31 has this key.
+/// Returns whether Temporal v1.31 or v1.32 has this key.
 pub fn is_known(name: &str) -> bool {
     contains_key(KNOWN, name)
 }

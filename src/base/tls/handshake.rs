@@ -101,7 +101,7 @@ pub async fn accept(tls: Option<&ServerTls>, port: Port, mut socket: TcpStream, 
         Ok(Some(Ok(stream))) => {
             metrics::counter!("tls_handshakes", "port" => port.label()).increment(1);
             let client = match stream.get_ref().1.peer_certificates() {
-                Some(chain) => Some(VerifiedClient::new(chain, tls.client_cas()?)?),
+                Some(chain) => Some(VerifiedClient::new(chain, tls)?),
                 None => None,
             };
             let is_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);

@@ -2,6 +2,7 @@
 
 mod certificate;
 pub mod client;
+mod expiring_clients;
 mod handshake;
 mod options;
 pub mod pem;

@@ -18,6 +18,7 @@ use rustls::sign::SingleCertAndKey;
 use rustls::version::{TLS12, TLS13};
 use tokio::time::{Instant, sleep};
 
+use super::expiring_clients::ExpiringClients;
 use super::handshake::{Gate, Port};
 use super::reload::{Files, Reloadable};
 use super::{ALPN_HTTP2, CertificateInfo, ClientAuth, Purpose, TlsOptions, TlsVersion, format_time, pem, unix_now};
@@ -37,6 +38,7 @@ struct Shared {
     options: TlsOptions,
     identity: Reloadable<Identity>,
     client_cas: Option<Reloadable<ClientCas>>,
+    clients: ExpiringClients,
     api_gate: Gate,
     metrics_gate: Gate,
 }
@@ -71,7 +73,8 @@ impl ServerTls {
             client_cas = Some(cas.await?);
         }
         let (api_gate, metrics_gate) = (Gate::new(tasks.clone()), Gate::new(tasks.clone()));
-        let shared = Arc::new(Shared { options: options.clone(), identity, client_cas, api_gate, metrics_gate });
+        let (options, clients) = (options.clone(), ExpiringClients::default());
+        let shared = Arc::new(Shared { options, identity, client_cas, clients, api_gate, metrics_gate });
         tasks.spawn(report_expiry(Arc::downgrade(&shared)));
         Ok(Some(Self(shared)))
     }
@@ -85,6 +88,22 @@ impl ServerTls {
             expires: Some(prost_types::Timestamp { seconds: first.not_after, nanos: 0 }),
             expires_soon: first.expires_soon(unix_now()),
         })
+    }
+
+    /// Returns a message if a client CA expires soon, and one if certificates of recent clients do. Only the node's log
+    /// has their names, which may identify people.
+    pub fn client_warnings(&self) -> Vec<String> {
+        let (now, cas) = (unix_now(), self.client_cas().map(Reloadable::current));
+        let cas = cas.iter().flat_map(|cas| &cas.certificates).filter(|info| info.expires_soon(now));
+        let earliest = [
+            ("a CA in --tls-client-ca", cas.map(|info| info.not_after).min()),
+            ("a client's certificate", self.0.clients.list(now).iter().map(|(_, expires)| *expires).min()),
+        ];
+        let describe = |(what, expires): (&str, Option<i64>)| {
+            let verb = if expires? < now { "expired" } else { "expires" };
+            Some(format!("{what} {verb} at {}; the node's log names it", format_time(expires?)))
+        };
+        earliest.into_iter().filter_map(describe).collect()
     }
 
     /// Checks the files as [`ServerTls::load`] does, blocking the calling thread. Returns the problems of the
@@ -116,6 +135,10 @@ impl ServerTls {
             Port::Api | Port::Http => &self.0.api_gate,
             Port::Metrics => &self.0.metrics_gate,
         }
+    }
+
+    pub(super) fn expiring_clients(&self) -> &ExpiringClients {
+        &self.0.clients
     }
 
     pub(super) fn client_cas(&self) -> Option<&Reloadable<ClientCas>> {
@@ -208,6 +231,9 @@ impl Shared {
             metrics::gauge!("tls_certificate_expiry_timestamp_seconds", "certificate" => label).set(first as f64);
             expired += certificates.iter().filter(|info| info.not_after < now).count();
             warnings.extend(expiry_warnings(path, certificates));
+        }
+        for (name, expires) in self.clients.list(now) {
+            warnings.push(format!("the certificate of the client {name:?} expires at {}", format_time(expires)));
         }
         metrics::gauge!("certificates_expired").set(expired as f64);
         metrics::gauge!("certificates_expiring").set(warnings.len().saturating_sub(expired) as f64);

@@ -6,8 +6,7 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::sync::watch;
 
-use super::reload::Reloadable;
-use super::server::ClientCas;
+use super::server::{ClientCas, ServerTls};
 use super::{CertificateInfo, ClientCertificate, unix_now};
 
 /// A client that presented a valid certificate in its handshake.
@@ -22,19 +21,21 @@ pub struct VerifiedClient {
 
 impl VerifiedClient {
     /// Returns `None` if the client's certificate cannot be parsed.
-    pub(super) fn new(chain: &[CertificateDer<'static>], cas: &Reloadable<ClientCas>) -> Option<Self> {
+    pub(super) fn new(chain: &[CertificateDer<'static>], tls: &ServerTls) -> Option<Self> {
         let (leaf, intermediates) = chain.split_first()?;
-        let CertificateInfo { subject, common_name, dns_names, uris, not_after, .. } =
-            CertificateInfo::parse(leaf).ok()?;
+        let mut described = vec![CertificateInfo::parse(leaf).ok()?];
+        described.extend(intermediates.iter().filter_map(|der| CertificateInfo::parse(der).ok()));
+        tls.expiring_clients().note(&described, unix_now());
+        let CertificateInfo { subject, common_name, dns_names, uris, not_after, .. } = described.remove(0);
         let certificate = ClientCertificate { subject, common_name, dns_names, uris, not_after, der: leaf.to_vec() };
         // The handshake succeeded, so it did not rely on any certificate that had expired by then.
         let now = unix_now();
-        let expiries = intermediates.iter().filter_map(|der| Some(CertificateInfo::parse(der).ok()?.not_after));
+        let expiries = described.iter().map(|info| info.not_after);
         let mut client = Self {
             certificate: Arc::new(certificate),
             intermediates: intermediates.to_vec(),
             not_after: expiries.filter(|at| *at >= now).fold(not_after, i64::min),
-            cas: cas.subscribe(),
+            cas: tls.client_cas()?.subscribe(),
             is_distrusted: false,
         };
         // The CAs may have changed during the handshake.

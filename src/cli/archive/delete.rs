@@ -8,6 +8,7 @@ use serde_json::json;
 use super::source::Source;
 use crate::Outcome;
 use crate::cluster::Output;
+use crate::confirm::{Confirmation, runs_text};
 use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
@@ -29,6 +30,8 @@ pub(crate) struct Args {
     /// Show what would be deleted, without deleting it.
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
@@ -39,23 +42,33 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let (mut run_ids, mut histories, mut records) = (BTreeSet::new(), 0, 0);
     // Delete the visibility records first, so that an interruption leaves no record without its history.
     let archives: Vec<_> = namespace.records.iter().chain([&namespace.histories]).collect();
+    let mut deletions = Vec::new();
     for archive in &archives {
         let deletion = archive.plan_deletion(&args.workflow_id, args.run_id.as_deref()).await?;
-        if !args.dry_run {
-            let delete = async {
-                // The other part of a run may not have been uploaded yet.
-                for other in archives.iter().filter(|other| !std::ptr::eq(**other, *archive)) {
-                    other.put_tombstones(&deletion).await?;
-                }
-                archive.delete(&deletion).await
-            };
-            delete.await.context("the deletion is incomplete; repeat the command")?;
-        }
         (histories, records) = (histories + deletion.histories, records + deletion.records);
-        run_ids.extend(deletion.runs.into_values().map(|run| run.run_id));
+        run_ids.extend(deletion.runs.values().map(|run| run.run_id.clone()));
+        deletions.push(deletion);
     }
     if run_ids.is_empty() {
         bail!("the archive has no such run of workflow {:?}", args.workflow_id);
+    }
+    if args.all_runs && !args.dry_run {
+        let (id, name, runs) = (&args.workflow_id, &args.namespace, runs_text(run_ids.len(), &run_ids));
+        args.confirmation
+            .ask(format!("This deletes workflow {id:?} from the archive of namespace {name}: {runs}."))
+            .await?;
+    }
+    if !args.dry_run {
+        for (archive, deletion) in archives.iter().zip(&deletions) {
+            let delete = async {
+                // The other part of a run may not have been uploaded yet.
+                for other in archives.iter().filter(|other| !std::ptr::eq(**other, *archive)) {
+                    other.put_tombstones(deletion).await?;
+                }
+                archive.delete(deletion).await
+            };
+            delete.await.context("the deletion is incomplete; repeat the command")?;
+        }
     }
     match args.output {
         Output::Json => {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use bristlecone_backup::{Error, FromStart, PruneOptions, Pruned, ReadLimits, format_time};
+use bristlecone_backup::{Error, FromStart, PruneOptions, Pruned, ReadLimits, Repository, format_time};
 use bristlecone_storage::runtime::{Clock, SystemClock};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::source::{Source, byte_progress};
 use crate::Outcome;
 use crate::cluster::Output;
+use crate::confirm::Confirmation;
 use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
@@ -23,6 +24,8 @@ pub(crate) struct Args {
     /// Show what would be deleted, without deleting it.
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
@@ -30,9 +33,25 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repository = args.source.open().await?;
-    let (bar, progress) = byte_progress(None)?;
     let options =
         PruneOptions { now: SystemClock.wall(), keep: args.keep, dry_run: args.dry_run, limits: ReadLimits::default() };
+    // A dry run reads a whole restore point back, so it is not worth its time if nobody will be asked.
+    if !args.dry_run && !args.confirmation.yes {
+        let planned = prune(&repository, PruneOptions { dry_run: true, ..options }).await?;
+        if planned.objects > 0 {
+            args.confirmation.ask(format!("This affects all namespaces. {}", to_text(&planned, true))).await?;
+        }
+    }
+    let pruned = prune(&repository, options).await?;
+    match args.output {
+        Output::Json => print_json(&to_json(&pruned, args.dry_run)),
+        Output::Table => print_line(to_text(&pruned, args.dry_run)),
+    }
+    Ok(if pruned.log_kept_because.is_some() { Outcome::Unhealthy } else { Outcome::Done })
+}
+
+async fn prune(repository: &Repository, options: PruneOptions) -> anyhow::Result<Pruned> {
+    let (bar, progress) = byte_progress(None)?;
     let pruned = repository.prune(options, &FromStart, progress).await;
     bar.finish_and_clear();
     let context = if pruned.as_ref().is_err_and(Error::is_fault_in_backup) {
@@ -40,12 +59,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     } else {
         "pruning stopped"
     };
-    let pruned = pruned.context(context)?;
-    match args.output {
-        Output::Json => print_json(&to_json(&pruned, args.dry_run)),
-        Output::Table => print_text(&pruned, args.dry_run),
-    }
-    Ok(if pruned.log_kept_because.is_some() { Outcome::Unhealthy } else { Outcome::Done })
+    pruned.context(context)
 }
 
 fn to_json(pruned: &Pruned, dry_run: bool) -> Value {
@@ -60,14 +74,15 @@ fn to_json(pruned: &Pruned, dry_run: bool) -> Value {
     })
 }
 
-fn print_text(pruned: &Pruned, dry_run: bool) {
+fn to_text(pruned: &Pruned, dry_run: bool) -> String {
     let Pruned { points, bases, objects, bytes, .. } = pruned;
     let (verb, size) = (if dry_run { "Would delete" } else { "Deleted" }, HumanBytes(*bytes));
-    print_line(format_args!("{verb} {points} restore points and {bases} bases: {objects} objects, {size}."));
+    let mut lines = vec![format!("{verb} {points} restore points and {bases} bases: {objects} objects, {size}.")];
     if let Some(point) = &pruned.oldest_kept {
-        print_line(format_args!("The oldest remaining point is {}, from {}.", point.id, format_time(point.time)));
+        lines.push(format!("The oldest remaining point is {}, from {}.", point.id, format_time(point.time)));
     }
     if let Some(reason) = &pruned.log_kept_because {
-        print_line(format_args!("The whole log is kept, because a remaining point is unreadable: {reason}"));
+        lines.push(format!("The whole log is kept, because a remaining point is unreadable: {reason}"));
     }
+    lines.join("\n")
 }

@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use bristlecone_backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
-use bristlecone_node::restore::{self, Occupant, Options, Share, Summary, Target, describe_data};
+use bristlecone_node::restore::{self, Occupant, Options, Share, Summary, Target};
+use bristlecone_proto::record::{NodeIdentity, Restore, RestoredData};
 use bristlecone_storage::runtime::{Tasks, UnixNanos};
 use bristlecone_storage::state::{RocksOptions, RocksStore, StateStore};
 use bristlecone_storage::vfs::{RealVfs, Vfs};
@@ -57,7 +58,8 @@ pub(crate) struct Args {
     /// calls until `cluster resume --allow-outbound`.
     #[arg(long)]
     clone: bool,
-    /// Succeed without doing anything if the directory already holds a node, or this restore.
+    /// Succeed without doing anything if the directory already holds this restore, or a node that the other flags do
+    /// not contradict.
     #[arg(long)]
     if_empty: bool,
     /// Output format.
@@ -117,20 +119,57 @@ impl Args {
         Options { share, is_clone: self.clone }
     }
 
-    /// Describes the contents of the directory, if `--if-empty` accepts them.
+    /// With `--if-empty`, describes the contents of the directory. Fails if they contradict the flags.
     async fn already_there(&self, target: Target<'_>) -> anyhow::Result<Option<String>> {
-        let restore = match target.occupant()?.filter(|_| self.if_empty) {
-            None => return Ok(None),
-            Some(Occupant::Node(cluster_id)) => return Ok(Some(format!("a node of cluster {cluster_id}"))),
-            Some(Occupant::Restore(restore)) => restore,
+        let Some(occupant) = target.occupant()?.filter(|_| self.if_empty) else { return Ok(None) };
+        let mismatch = match &occupant {
+            Occupant::Node(node) => self.mismatch_of_node(node),
+            Occupant::Restore(data) => self.mismatch_of_data(data).await?,
         };
-        let is_same_point = match (&self.point, self.at) {
-            (Some(id), _) => *id == restore.point_id,
-            (None, Some(_)) => self.find_point(&self.source.open().await?).await?.id == restore.point_id,
-            // It was the newest point when it was restored.
-            (None, None) => true,
-        };
-        Ok((is_same_point && restore.is_clone == self.clone).then(|| describe_data(Some(&restore))))
+        if let Some(flag) = mismatch {
+            let (dir, contents) = (self.data_dir.display(), occupant.describe());
+            bail!(
+                "{dir} is not empty: it holds {contents}, which does not match {flag}. Restore into an empty directory"
+            );
+        }
+        Ok(Some(occupant.describe()))
+    }
+
+    /// Returns the flag that the node contradicts. This reads no backup, because a restart must not depend on one.
+    fn mismatch_of_node(&self, node: &NodeIdentity) -> Option<&'static str> {
+        match (&node.origin, &self.source.cluster_id) {
+            (_, Some(id)) if *id == node.cluster_id => None,
+            (Some(origin), _) => self.mismatch_of_origin(origin),
+            // A node with a timeline was restored by a version that did not record the origin.
+            (None, id) => (id.is_some() && node.timeline == 0).then_some("--cluster-id"),
+        }
+    }
+
+    async fn mismatch_of_data(&self, data: &RestoredData) -> anyhow::Result<Option<&'static str>> {
+        let origin = data.restore.clone().unwrap_or_default();
+        if let Some(flag) = self.mismatch_of_origin(&origin) {
+            return Ok(Some(flag));
+        }
+        if !self.options().has_shards_of(data) {
+            return Ok(Some("--member and --replication-factor"));
+        }
+        let is_other_uri = data.from_uri != self.source.from.to_string();
+        if is_other_uri && self.source.open().await?.cluster_id() != origin.source_cluster_id {
+            return Ok(Some("--from"));
+        }
+        // Without --at or --point, it was the newest point when it was restored.
+        let is_other_time =
+            self.at.is_some() && self.find_point(&self.source.open().await?).await?.id != origin.point_id;
+        Ok(is_other_time.then_some("--at"))
+    }
+
+    fn mismatch_of_origin(&self, origin: &Restore) -> Option<&'static str> {
+        let flags = [
+            ("--cluster-id", self.source.cluster_id.as_ref().is_some_and(|id| *id != origin.source_cluster_id)),
+            ("--point", self.point.as_ref().is_some_and(|id| *id != origin.point_id)),
+            ("--clone", self.clone != origin.is_clone),
+        ];
+        flags.into_iter().find_map(|(flag, differs)| differs.then_some(flag))
     }
 
     async fn find_point(&self, repository: &Repository) -> anyhow::Result<PointRef> {

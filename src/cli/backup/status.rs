@@ -2,7 +2,7 @@
 
 use bristlecone_backup::agent::restorable;
 use bristlecone_backup::format_time;
-use bristlecone_engine::metadata::backup::{full_interval, verify_interval};
+use bristlecone_engine::metadata::backup::{full_interval, is_key_needed, verify_interval};
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::{BackupStatusRequest, BackupStatusResponse};
 use bristlecone_proto::backup::{BaseProgress, GroupProgress, Pass, PointSummary};
@@ -44,6 +44,8 @@ pub(super) struct StatusView {
     pub unshipped_bytes: u64,
     last_gap: Option<GapView>,
     last_pruned: Option<String>,
+    /// The keys that were replaced, oldest first.
+    old_keys: Vec<OldKeyView>,
     /// The steps whose latest attempt failed, however briefly.
     failures: Vec<String>,
     warnings: Vec<String>,
@@ -95,6 +97,15 @@ pub(super) struct UploadView {
 }
 
 #[derive(Debug, Serialize)]
+struct OldKeyView {
+    id: String,
+    /// A stored restore point may need the key.
+    needed: bool,
+    /// The time of the first point that does not need it, once there is one.
+    needed_before: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
 struct GapView {
     from: Option<String>,
     until: Option<String>,
@@ -140,7 +151,13 @@ impl StatusView {
         let current_as_of = periods.last().map(|(_, until)| *until);
         let period = |(from, until)| PeriodView { from: format_time(from), until: format_time(until) };
         let failures = coordinator.iter().flat_map(|(_, report)| &report.failures);
+        let old_keys = progress.retired_keys.iter().map(|key| OldKeyView {
+            id: key.id.clone(),
+            needed: is_key_needed(&progress, key),
+            needed_before: key.needed_before.map(time),
+        });
         Self {
+            old_keys: old_keys.collect(),
             settings: SettingsView {
                 key_id: state.target.as_ref().map(|target| target.key_id.clone()).filter(|id| !id.is_empty()),
                 destination: state.target.map(|target| target.uri),
@@ -184,8 +201,10 @@ impl StatusView {
 
     fn describe(&self) -> String {
         let mut lines = vec![self.settings.describe()];
+        let warnings = self.warnings.iter().map(|warning| format!("warning: {warning}"));
         if self.settings.destination.is_none() {
-            return lines.concat();
+            lines.extend(warnings);
+            return lines.join("\n");
         }
         let periods: Vec<String> = self.restorable.iter().map(|it| format!("{} to {}", it.from, it.until)).collect();
         let spacing = if self.settings.continuous { "" } else { ", at the time of each backup" };
@@ -209,7 +228,16 @@ impl StatusView {
         if let Some(GapView { from: Some(from), until: Some(until), reason }) = &self.last_gap {
             lines.push(format!("Last gap:    {from} to {until}, because {reason}"));
         }
-        lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
+        lines.extend(self.old_keys.iter().map(|OldKeyView { id, needed, needed_before }| {
+            match (needed, needed_before) {
+                (false, _) => {
+                    format!("Old key:     {id} can be removed: no restore point in this destination needs it")
+                }
+                (true, Some(time)) => format!("Old key:     {id} is needed until the points before {time} are pruned"),
+                (true, None) => format!("Old key:     {id} is needed by the newest point, until a new base is stored"),
+            }
+        }));
+        lines.extend(warnings);
         lines.join("\n")
     }
 }

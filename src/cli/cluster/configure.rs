@@ -1,6 +1,5 @@
 //! `bristlecone cluster configure`: shows or changes the replication factor and the placement settings.
 
-use anyhow::ensure;
 use bristlecone_engine::metadata::placement::settings;
 use bristlecone_proto::admin::ConfigureClusterRequest;
 use bristlecone_proto::node::ConfigurePlacement;
@@ -34,18 +33,12 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    if args.replication_factor == Some(1) && !args.force {
-        ensure!(
-            args.target.status().await?.cluster.is_some_and(|cluster| cluster.replication_factor == 1),
-            "a replication factor of 1 deletes all replicas of each shard but one, so the loss of one disk loses \
-             workflows. Nothing was changed; pass --force if this is intended"
-        );
-    }
     let seconds = args.rebuild_after.map(i64::try_from).transpose()?;
     let change = ConfigurePlacement {
         replication_factor: args.replication_factor,
         preferred_region: args.preferred_region,
         rebuild_after: seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
+        force: args.force,
         ..ConfigurePlacement::default()
     };
     if change != ConfigurePlacement::default() {

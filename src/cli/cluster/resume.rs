@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::ResumeClusterRequest;
@@ -16,16 +16,19 @@ use super::Output;
 use super::client::{self, Admin, Target, rpc_error, with_deadline};
 use crate::output::{self, print_json, print_line};
 
-/// Includes the time for which the server watches the source's backups.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
+/// Includes the time for which the server counts expired runs, watches the source's backups, and checks their store.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(90);
 /// A node of the source that does not respond in this time counts as stopped.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Resume even if another cluster may run the same workflows.
+    /// Resume even if another cluster may run the same workflows. This implies --delete-expired.
     #[arg(long)]
     force: bool,
+    /// Resume from an old restore point or a long hold, although that deletes the runs that are past their retention.
+    #[arg(long)]
+    delete_expired: bool,
     /// Let a clone deliver callbacks, call external Nexus endpoints, and store backups beside the original's. This also
     /// works on a clone that has been resumed, and cannot be undone.
     #[arg(long)]
@@ -34,30 +37,40 @@ pub(crate) struct Args {
     target: Target,
 }
 
-pub(super) async fn run(Args { force, allow_outbound, target }: Args) -> anyhow::Result<Outcome> {
+pub(super) async fn run(Args { force, delete_expired, allow_outbound, target }: Args) -> anyhow::Result<Outcome> {
     let mut admin = target.connect(RESUME_TIMEOUT).await?;
     let restore = client::status(&mut admin).await?.cluster.and_then(|cluster| cluster.restore);
     let takes_over = restore.filter(|restore| restore.resumed.is_none() && !restore.is_clone);
     if let Some(restore) = takes_over.as_ref().filter(|_| !force) {
-        check_source_nodes(&target, restore).await?;
+        let checked = check_source_nodes(&target, restore).await;
+        checked
+            .map_err(|error| anyhow!("{error:#}. With --force, runs that are past their retention are deleted too"))?;
     }
-    let request = with_deadline(ResumeClusterRequest { force, allow_outbound }, RESUME_TIMEOUT);
+    let request = with_deadline(ResumeClusterRequest { force, allow_outbound, delete_expired }, RESUME_TIMEOUT);
     let response = admin.resume_cluster(request).await.map_err(rpc_error)?.into_inner();
     for note in &response.notes {
         output::warn(note);
     }
+    let backups = Some(&response.backup_destination).filter(|uri| !uri.is_empty());
     if target.output == Output::Json {
-        print_json(&json!({ "was_held": response.was_held, "restored": response.restore.is_some() }));
+        print_json(&json!({
+            "was_held": response.was_held,
+            "restored": response.restore.is_some(),
+            "backups_continue_to": backups,
+        }));
         return Ok(Outcome::Done);
     }
     print_line(if response.was_held { "the cluster was resumed" } else { "the cluster is not held" });
     match response.restore.filter(|restore| restore.is_clone) {
         Some(clone) if clone.allows_outbound => print_line("This clone makes outbound calls."),
         Some(_) => print_line("This clone makes no outbound calls until you pass --allow-outbound."),
-        None if takes_over.is_some() => {
-            print_line("Backups are off after a restore; turn them on with `bristlecone backup schedule`.");
+        None if takes_over.is_some() && backups.is_none() => {
+            print_line("No backup schedule was continued; `bristlecone backup schedule` shows and sets it.");
         }
         None => {}
+    }
+    if let Some(uri) = backups {
+        print_line(format_args!("Scheduled backups continue to {uri}, under this cluster's new id."));
     }
     Ok(Outcome::Done)
 }

@@ -7,6 +7,7 @@ use super::status;
 use crate::Outcome;
 use crate::cluster::Output;
 use crate::cluster::client::call_with_retries;
+use crate::confirm::{Confirmation, runs_of_namespace};
 use crate::output::{print_json, print_line};
 use crate::task_queue::Scope;
 
@@ -17,11 +18,19 @@ pub(crate) struct Args {
     #[arg(long)]
     stop_forwarding: bool,
     #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
     scope: Scope,
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let (target, namespace) = (&args.scope.target, args.scope.namespace()?);
+    if args.stop_forwarding {
+        let runs = runs_of_namespace(target, &namespace).await?;
+        args.confirmation
+            .ask(format!("This deletes namespace {namespace} in this cluster, where it has {runs}."))
+            .await?;
+    }
     let request = AbortMigrationRequest { namespace: namespace.clone(), stop_forwarding: args.stop_forwarding };
     let status = call_with_retries(target, async |admin| admin.abort_migration(request.clone()).await).await?;
     match (args.stop_forwarding, target.output) {

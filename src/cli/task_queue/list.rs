@@ -68,7 +68,7 @@ fn as_row(queue: &ListedQueue, now: UnixNanos) -> [String; 7] {
         type_name(queue.kind()).to_owned(),
         format!("{}{}", total.backlog_count, if queue.is_lower_bound { "+" } else { "" }),
         age(total.oldest_task_time),
-        total.pollers.to_string(),
+        if queue.state() == State::Unknown && total.pollers == 0 { "?".into() } else { total.pollers.to_string() },
         age(total.last_poll_time),
         format!("{}{detail}", state_name(queue.state())),
     ]
@@ -112,6 +112,6 @@ fn state_name(state: State) -> &'static str {
         State::Behind => "behind",
         State::Polled => "polled",
         State::Idle => "idle",
-        State::Unspecified => "unknown",
+        State::Unknown | State::Unspecified => "unknown",
     }
 }

@@ -117,6 +117,9 @@ kinds! {
     MIGRATION: "migration", Warning, None,
         "Remove the blocker, or abort the migration. If a client wrote to Temporal after the cutover, point it at \
          this cluster and repeat its calls. See docs/operate/migration.md.";
+    RETENTION_SHORTENED: "retention-shortened", Warning, None,
+        "If that was a mistake, run `bristlecone retention undo` in the namespace before the grace period ends. \
+         `bristlecone retention confirm` shows what will be deleted. See docs/use/retention.md.";
     JOB_FAILING: "job-failing", Warning, None,
         "Fix the cluster's other problems first, because a job needs the shards. Then follow the job's error. The job \
          continues by itself. See docs/operate/health.md.";
@@ -136,6 +139,8 @@ kinds! {
         "Synchronize the node's clock, for example with NTP. It leads no groups until then.";
     CERTIFICATE: "certificate", Warning, None,
         "Replace the certificate and its key. The node loads the new files without a restart. See docs/operate/tls.md.";
+    API_KEY: "api-key-expiring", Warning, Some("{} API keys that are in use expire soon or have expired"),
+        "Create a new key, give it to the clients, and revoke the old one. See docs/operate/authentication.md.";
     UPGRADE: "upgrade-unfinished", Warning, None,
         "Run the same version on every node, and then finalize the upgrade, after which it cannot be rolled back. See \
          docs/operate/upgrades.md.";

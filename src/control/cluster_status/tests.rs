@@ -285,7 +285,7 @@ fn warnings_leave_the_cluster_healthy() {
             "the certificate of node 2 (n2) in api.crt expired at 1970-01-01T00:01:00Z",
             "repairs of node 3 (n3) in the last 24 hours: 1; check its disk (a checksum)",
             "node 3 (n3) is drained, so it transfers leadership of its groups",
-            "the certificate of node 3 (n3) in --peer-cert expires at 1970-01-01T00:02:00Z",
+            "the certificate of node 3 (n3) in --peer-cert, or one of its issuers, expires at 1970-01-01T00:02:00Z",
         ]
     );
     assert_eq!(view.findings[0].commands, ["bristlecone cluster resume"]);

@@ -30,9 +30,12 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
     found.extend(backup.map(|warning| kinds::BACKUP.found(warning).command("backup status")));
     let migrations = status.migration_warnings.iter().cloned();
     found.extend(migrations.map(|warning| kinds::MIGRATION.found(warning).command("migrate status")));
+    found.extend(status.retention_warnings.iter().cloned().map(|warning| kinds::RETENTION_SHORTENED.found(warning)));
     found.extend(view.jobs.iter().filter_map(super::jobs::warning));
     found.extend(unfinished_upgrade(view, status));
     found.extend(ignored_entries(view, status));
+    let keys = status.api_key_warnings.iter().cloned();
+    found.extend(keys.map(|warning| kinds::API_KEY.found(warning).command("auth key list")));
     found.extend(super::survival::warnings(view));
     for node in view.current_members() {
         let label = view.node_label(node.id);
@@ -40,6 +43,8 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
         if let Some(reply) = status.nodes.get(&node.id) {
             found.extend(reply.node.iter().flat_map(|node| resources(&label, node)));
             found.extend(certificates(&label, reply, status.time.unwrap_or_default()));
+            let of_clients = reply.node.iter().flat_map(|node| &node.client_certificate_warnings);
+            found.extend(of_clients.map(|warning| kinds::CERTIFICATE.found(format!("{label}: {warning}"))));
         }
     }
     found
@@ -135,7 +140,7 @@ fn certificates(label: &str, reply: &StatusReply, now: Timestamp) -> impl Iterat
     let served = served.and_then(|served| Some((served.path.as_str(), served.expires?)));
     // A node renews a certificate of the built-in CA by itself.
     let peer = reply.peer_tls.as_ref().filter(|tls| tls.is_external && tls.certificate_expires_soon);
-    let peer = peer.and_then(|tls| Some(("--peer-cert", tls.certificate_expires?)));
+    let peer = peer.and_then(|tls| Some(("--peer-cert, or one of its issuers,", tls.certificate_expires?)));
     served.into_iter().chain(peer).map(move |(file, expires)| {
         let verb = if expires.seconds < now.seconds { "expired" } else { "expires" };
         let time = format_time(expires.seconds);

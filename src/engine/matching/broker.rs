@@ -21,6 +21,7 @@ mod list;
 mod memory;
 mod poll_queue;
 mod pool;
+mod spill;
 mod splits;
 mod start_queue;
 #[cfg(test)]
@@ -37,7 +38,9 @@ use bristlecone_base::rate_limit::RateLimiter;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister, QueueKey, TaskKind, Throttle, Ticket};
+use bristlecone_proto::node::{
+    LevelBacklog, Offer, OfferedTask, PollRegister, QueueKey, SpillRequest, TaskKind, Throttle, Ticket,
+};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueueConfig};
 use bristlecone_storage::runtime::UnixNanos;
@@ -126,7 +129,7 @@ pub struct Work {
 }
 
 /// A notice that the caller must send after a registration or an offer.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq)]
 pub enum Followup {
     /// The broker has no capacity for the queue: fail the poll.
     Reject { queue: QueueKey, node: u64, poll_id: u64 },
@@ -134,6 +137,8 @@ pub enum Followup {
     RequestOffers(QueueKey),
     /// A shard's digest lists tasks that the broker lacks: ask that shard for them.
     RequestMissing { queue: QueueKey, node: u64, group_id: u64 },
+    /// Ask a shard to spill or recall flows.
+    Spill(SpillRequest),
 }
 
 #[derive(Debug)]
@@ -199,6 +204,8 @@ struct Backlog {
     is_by_target: bool,
     /// The slots that the shard had. Empty if it did not say.
     slots: Range<u32>,
+    is_crowded: bool,
+    has_spilled_flows: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -334,6 +341,10 @@ impl Brokers {
             TaskKind::StartQueue => (queue.dequeue_runs(key, limiter.as_deref_mut(), now), None),
             _ => queue.matches(key, limiter.as_deref_mut(), now),
         };
+        if let Some(limiter) = &mut limiter {
+            queue.spill_keys_at_limit(limiter, now);
+            self.send_spill_requests(key, limiter);
+        }
         for matched in &matches {
             *self.unsettled.lock().entry(matched.poll.node_id).or_default() += 1;
         }
@@ -578,8 +589,8 @@ impl Queue {
             self.throughput(level.clone(), now).added.add(backlog.added, now);
         }
         let added = levels.values().map(|backlog| u64::from(backlog.added)).sum();
-        let empty = Backlog { levels: BTreeMap::new(), reported_at: now, is_by_target: false, slots: 0..0 };
-        let backlog = self.backlogs.entry(offer.group_id).or_insert(empty);
+        let backlog = self.backlogs.entry(offer.group_id).or_insert_with(|| Backlog::empty(now));
+        (backlog.is_crowded, backlog.has_spilled_flows) = (offer.is_crowded, offer.has_spilled_flows);
         backlog.reported_at = now;
         backlog.slots = offer.first_slot..offer.end_slot;
         // A query is offered on its own, without a backlog report.
@@ -673,7 +684,7 @@ impl Queue {
             }
             let next = match self.rate.as_mut().and_then(|rate| rate.delay(now)) {
                 Some(pause) => Next::Throttled(pause),
-                None => self.next(&version, |key| limiter.as_deref().is_none_or(|it| it.has_room_for(key)), now),
+                None => self.next(&version, |key| limiter.as_deref().is_none_or(|it| it.admits(key)), now),
             };
             if let Next::Throttled(pause) = &next {
                 self.limited = Some(now);
@@ -761,7 +772,7 @@ fn config_of(configs: &QueueConfigs, key: &QueueKey) -> Option<Arc<TaskQueueConf
 }
 
 /// Returns the configured rate per second, if any.
-fn rate_of(limit: Option<&RateLimitConfig>) -> Option<f64> {
+pub fn rate_of(limit: Option<&RateLimitConfig>) -> Option<f64> {
     limit.and_then(|limit| limit.rate_limit.as_ref()).map(|rate| f64::from(rate.requests_per_second))
 }
 

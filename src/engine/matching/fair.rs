@@ -98,11 +98,11 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
         let mut wait: Option<Duration> = None;
         for level in self.levels.values_mut() {
             // The first key is usually not rate limited, which avoids sorting what may be thousands of keys.
-            let first =
-                level.candidates(&admits).min_by(by_pass).filter(|(name, _, (_, task))| delay(name, task).is_none());
-            let mut chosen = first.map(|(name, ..)| name.clone());
+            let first = min_admitted(level.candidates(), by_pass, |(name, ..)| admits(name));
+            let Some((name, _, (_, task))) = first else { continue };
+            let mut chosen = delay(name, task).is_none().then(|| name.clone());
             if chosen.is_none() {
-                let mut candidates: Vec<_> = level.candidates(&admits).collect();
+                let mut candidates: Vec<_> = level.candidates().filter(|(name, ..)| admits(name)).collect();
                 candidates.sort_by(by_pass);
                 for (name, _, (_, task)) in candidates {
                     match delay(name, task) {
@@ -129,6 +129,22 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
         if level.keys.get_mut(fairness_key).and_then(|key| key.tasks.remove(order)).is_some() {
             level.len -= 1;
             self.len -= 1;
+        }
+        if level.len == 0 {
+            self.levels.remove(&priority);
+        }
+    }
+
+    /// Removes the tasks of one key that `selects` accepts.
+    pub fn remove_of_key(&mut self, priority: u32, fairness_key: &str, selects: impl Fn(&V) -> bool) {
+        let Some(level) = self.levels.get_mut(&priority) else { return };
+        let Some(key) = level.keys.get_mut(fairness_key) else { return };
+        let before = key.tasks.len();
+        key.tasks.retain(|_, task| !selects(task));
+        level.len -= before - key.tasks.len();
+        self.len -= before - key.tasks.len();
+        if key.tasks.is_empty() && key.pass <= level.clock {
+            level.keys.remove(fairness_key);
         }
         if level.len == 0 {
             self.levels.remove(&priority);
@@ -206,11 +222,29 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
         keys.filter_map(|(name, key)| Some((name.as_str(), key.tasks.keys().next()?)))
     }
 
+    /// Returns each fairness key of each priority with its tasks.
+    pub fn by_key(&self) -> impl Iterator<Item = (&str, impl Iterator<Item = &V>)> {
+        let keys = self.levels.values().flat_map(|level| &level.keys);
+        keys.map(|(name, key)| (name.as_str(), key.tasks.values().map(Box::as_ref)))
+    }
+
     /// Returns each fairness key of each priority with its number of tasks, unless that is 0.
     pub fn keys(&self) -> impl Iterator<Item = (&str, usize)> {
         let keys = self.levels.values().flat_map(|level| &level.keys);
         keys.map(|(name, key)| (name.as_str(), key.tasks.len())).filter(|(_, tasks)| *tasks > 0)
     }
+}
+
+/// Returns the least item that `admits` accepts. That costs more than a comparison, so it is asked last.
+pub fn min_admitted<T>(
+    items: impl Iterator<Item = T>,
+    compare: impl Fn(&T, &T) -> Ordering,
+    admits: impl Fn(&T) -> bool,
+) -> Option<T> {
+    items.fold(None, |least, item| {
+        let is_less = least.as_ref().is_none_or(|least| compare(&item, least).is_lt());
+        if is_less && admits(&item) { Some(item) } else { least }
+    })
 }
 
 /// A key with its pass and its oldest task.
@@ -221,9 +255,9 @@ fn by_pass<K: Ord, V>(a: &Candidate<'_, K, V>, b: &Candidate<'_, K, V>) -> Order
 }
 
 impl<K: Ord + Clone, V> Level<K, V> {
-    /// Returns the keys that have tasks, and that `admits` accepts.
-    fn candidates(&self, admits: impl Fn(&str) -> bool) -> impl Iterator<Item = Candidate<'_, K, V>> {
-        self.keys.iter().filter(move |(name, _)| admits(name)).filter_map(|(name, key)| {
+    /// Returns the keys that have tasks.
+    fn candidates(&self) -> impl Iterator<Item = Candidate<'_, K, V>> {
+        self.keys.iter().filter_map(|(name, key)| {
             key.tasks.first_key_value().map(|(order, task)| (name, key.pass, (order, &**task)))
         })
     }

@@ -55,6 +55,11 @@ pub(super) fn class_of_ticket(lane: Lane<'_>, fairness_key: &str) -> String {
     class(CHILDLESS, lane.workflow_type, fairness_key)
 }
 
+/// Returns the fairness key of a class.
+pub(super) fn key_of_class(class: &str) -> &str {
+    parse(class).map_or(class, |(.., key)| key)
+}
+
 impl Holders {
     /// Returns counts without any holder.
     pub fn none() -> &'static Self {
@@ -85,14 +90,16 @@ impl Holders {
 
     /// Returns whether a run with this fairness key may begin, given that its lane is not full.
     pub fn allows(&self, limits: &ConcurrencyLimit, lane: Lane<'_>, key: &str) -> bool {
-        let of_type = |name| Some((name, limits.workflow_types.get(name)?));
-        let mut covering =
-            types_of(lane.workflow_type).filter_map(of_type).filter(|(_, it)| start_queue::covers(it, key));
-        covering.all(|(name, limit)| {
-            !limit.is_counting
-                && start_queue::key_max(limit, key).is_none_or(|max| self.of_key(name, key, lane.depth) < max)
-                && self.total(ALL_TYPES, lane.depth) < RUNNING_MAX
-        })
+        let of_type = |name| limits.workflow_types.get(name);
+        let mut covering = types_of(lane.workflow_type).filter_map(of_type).filter(|it| start_queue::covers(it, key));
+        !self.is_at_key_limit(limits, lane, key)
+            && covering.all(|limit| !limit.is_counting && self.total(ALL_TYPES, lane.depth) < RUNNING_MAX)
+    }
+
+    /// Returns whether a limit on their fairness key stops the runs of a lane that have this key.
+    pub fn is_at_key_limit(&self, limits: &ConcurrencyLimit, lane: Lane<'_>, key: &str) -> bool {
+        let max = |name| start_queue::key_max(limits.workflow_types.get(name)?, key);
+        types_of(lane.workflow_type).any(|name| max(name).is_some_and(|max| self.of_key(name, key, lane.depth) >= max))
     }
 
     /// Returns the number of a type's holders that count against a run at `depth`. At depth 0, all of them do.
@@ -100,9 +107,10 @@ impl Holders {
         self.by_type.get(workflow_type).map_or(0, |counts| counts.total.against(depth))
     }
 
-    /// Returns the fairness keys of a type's holders.
-    pub fn keys(&self, workflow_type: &str) -> impl Iterator<Item = &str> + use<'_> {
-        self.by_type.get(workflow_type).into_iter().flat_map(|counts| counts.by_key.keys()).map(String::as_str)
+    /// Returns the fairness keys of a type's holders, each with their number.
+    pub fn running(&self, workflow_type: &str) -> impl Iterator<Item = (&str, u32)> + use<'_> {
+        let by_key = self.by_type.get(workflow_type).into_iter().flat_map(|counts| &counts.by_key);
+        by_key.map(|(key, ranks)| (key.as_str(), ranks.against(0)))
     }
 
     /// Describes a fairness key under the limit of a type. The throttle is only that of the key's own limit.

@@ -26,18 +26,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::start_queue;
+use bristlecone_machine::start_queue::{self, Lane};
 use bristlecone_proto::node::{CountPermits, KeyStatus, PermitReport, QueueKey, Throttle, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Ballot, ConcurrencyLimit, LimitOwner};
 use bristlecone_storage::planted;
 use tokio::time::Instant;
 
-use super::holders::Holders;
+use super::holders::{Holders, key_of_class};
+use super::spilled::SpilledFlows;
 use crate::metadata::slots;
 
 /// Most running attempts on a limited queue, whatever its limits. It bounds the size of limiters and reports.
-pub const RUNNING_MAX: u32 = 100_000;
+pub const RUNNING_MAX: u32 = 150_000;
 /// Bounds on the pause between two count requests to a shard, each of which costs a log entry. It doubles while the
 /// shard does not respond. It begins short, because a shard ignores requests until it has learned of a new limit.
 const COUNT_PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -73,6 +74,7 @@ pub(crate) struct Limiter {
     /// The tickets that no report has accounted for, each with its shard and its fairness key.
     tickets: BTreeMap<u64, (u64, String)>,
     used: Used,
+    spilled: SpilledFlows,
 }
 
 #[derive(Debug)]
@@ -139,6 +141,7 @@ impl Limiter {
             next_ticket: 0,
             tickets,
             used,
+            spilled: SpilledFlows::default(),
         }
     }
 
@@ -155,7 +158,9 @@ impl Limiter {
     pub fn update(&mut self, limit: &Arc<ConcurrencyLimit>, groups: &[u64]) -> bool {
         let continues = limit.generation == self.limit.generation;
         if continues {
-            self.limit = Arc::clone(limit);
+            if std::mem::replace(&mut self.limit, Arc::clone(limit)).version != limit.version {
+                self.spilled.on_all_freed();
+            }
             for group_id in groups {
                 self.shards.entry(*group_id).or_insert_with(|| Shard::uncounted(self.first_ask_at));
             }
@@ -184,7 +189,7 @@ impl Limiter {
         // A class is also counted by key and rank, for its type and for all types.
         let copies = if self.used.holders.is_some() { 5 } else { 1 };
         let counts = reported + copies * self.used.by_key.len() + self.tickets.len();
-        size_of::<Self>() + self.shards.len() * size_of::<(u64, Shard)>() + counts * COUNT_BYTES
+        size_of::<Self>() + self.shards.len() * size_of::<(u64, Shard)>() + counts * COUNT_BYTES + self.spilled.bytes()
     }
 
     /// Returns why no task of the queue may start.
@@ -200,7 +205,41 @@ impl Limiter {
 
     /// Returns whether a fairness key is below its own limit.
     pub fn has_room_for(&self, key: &str) -> bool {
-        self.max_of(key).is_none_or(|max| self.used.of(key) < max)
+        !self.is_at_key_limit("", key)
+    }
+
+    /// Returns whether an activity with this fairness key may start, as far as its key is concerned.
+    pub fn admits(&self, key: &str) -> bool {
+        self.has_room_for(key) && !self.spilled.awaits_recall(key)
+    }
+
+    /// Returns whether a limit on a fairness key stops its tasks. In a start queue, `version` is their lane.
+    pub fn is_at_key_limit(&self, version: &str, key: &str) -> bool {
+        self.used.is_at_key_limit(&self.limit, version, key)
+    }
+
+    pub(super) fn spilled(&self) -> &SpilledFlows {
+        &self.spilled
+    }
+
+    pub(super) fn spilled_mut(&mut self) -> &mut SpilledFlows {
+        &mut self.spilled
+    }
+
+    /// Recalls the spilled flows whose keys have got room. Incomplete counts would show room for too many.
+    pub fn recall_flows(&mut self, now: Instant) {
+        if self.is_covered() {
+            self.spilled.recall(|version, key| self.used.is_at_key_limit(&self.limit, version, key), now);
+        }
+    }
+
+    /// Stops waiting for old requests to spill or recall flows. Returns whether there were any.
+    pub fn expire_spill_requests(&mut self, now: Instant) -> bool {
+        let late = self.spilled.late_shards(now);
+        for group_id in &late {
+            self.recount(*group_id);
+        }
+        self.spilled.expire_spill_requests(now) || !late.is_empty()
     }
 
     /// Returns whether tickets may be issued for a shard's tasks. Otherwise a shard that does not respond would collect
@@ -231,6 +270,7 @@ impl Limiter {
     pub fn recount(&mut self, group_id: u64) {
         if let Some(shard) = self.shards.get_mut(&group_id).filter(|shard| shard.awaits_floor.is_none()) {
             shard.awaits_floor = Some(self.next_ticket + 1);
+            self.spilled.forget_shard(group_id);
             metrics::counter!("concurrency_limit_recounts").increment(1);
         }
     }
@@ -297,6 +337,11 @@ impl Limiter {
         self.used.by_key.keys().chain(self.limit.key_max.keys()).map(String::as_str)
     }
 
+    /// Returns the fairness keys that use permits, each with their number.
+    pub fn running(&self) -> impl Iterator<Item = (&str, u32)> {
+        self.used.by_key.iter().map(|(key, count)| (key.as_str(), *count))
+    }
+
     /// Describes a fairness key for which the broker holds `waiting` tasks.
     pub fn describe_key(&self, key: &str, waiting: usize) -> KeyStatus {
         let throttle = if self.has_room_for(key) { self.queue_throttle() } else { Throttle::Key };
@@ -313,6 +358,8 @@ impl Limiter {
         let group_id = report.group_id;
         let Some(shard) = self.shards.get_mut(&group_id) else { return };
         shard.extent = report.extent;
+        self.spilled.forget_shard(group_id);
+        self.spilled.on_all_freed();
         for (key, count) in std::mem::take(&mut shard.running) {
             self.used.replace(&key, count, 0);
         }
@@ -330,9 +377,14 @@ impl Limiter {
         shard.stream = Some((floor, report.sequence));
         for (key, count) in report.running {
             self.used.replace(&key, shard.running.remove(&key).unwrap_or(0), count);
+            self.spilled.on_freed(self.used.fairness_key(&key));
             if count > 0 {
                 shard.running.insert(key, count);
             }
+        }
+        // A shard that is being recounted may be silent, and reports its flows again anyway.
+        for flow in report.spilled.into_iter().filter(|_| shard.awaits_floor.is_none()) {
+            self.spilled.on_report(report.group_id, flow);
         }
         for number in report.tickets {
             self.close_ticket(number);
@@ -365,6 +417,7 @@ impl Limiter {
     fn close_ticket(&mut self, number: u64) {
         if let Some((_, key)) = self.tickets.remove(&number) {
             self.used.replace(&key, 1, 0);
+            self.spilled.on_freed(self.used.fairness_key(&key));
         }
     }
 }
@@ -378,6 +431,18 @@ impl Shard {
 }
 
 impl Used {
+    /// Returns the fairness key of a name under which permits are counted.
+    fn fairness_key<'a>(&self, name: &'a str) -> &'a str {
+        if self.holders.is_some() { key_of_class(name) } else { name }
+    }
+
+    fn is_at_key_limit(&self, limit: &ConcurrencyLimit, version: &str, key: &str) -> bool {
+        match &self.holders {
+            Some(holders) => holders.is_at_key_limit(limit, Lane::parse(version), key),
+            None => start_queue::key_max(limit, key).is_some_and(|max| self.of(key) >= max),
+        }
+    }
+
     fn of(&self, key: &str) -> u32 {
         self.by_key.get(key).copied().unwrap_or(0)
     }

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{Claim, ClaimResult, CountPermits, QueueKey, Undelivered};
+use bristlecone_proto::node::{Claim, ClaimResult, CountPermits, QueueKey, SpillRequest, Undelivered};
 use bristlecone_raft::Group;
 use tokio::sync::oneshot;
 
@@ -27,6 +27,9 @@ pub trait LocalShards: Debug + Send + Sync {
 
     /// Passes a broker's request to count running attempts to those of its shards that this node leads.
     fn count_permits(&self, request: &CountPermits);
+
+    /// Passes a broker's request to spill or recall flows to its shard, if this node leads that.
+    fn spill(&self, request: SpillRequest);
 
     /// Asks a shard to start a task that a broker matched with a poll. Returns the channel for the outcome, or `None`
     /// if the shard did not accept the claim. Both `None` and a closed channel mean that the claim must be retried.
@@ -63,6 +66,8 @@ impl LocalShards for FakeShards {
     fn reoffer_queue(&self, _: &QueueKey, _: Option<u64>) {}
 
     fn count_permits(&self, _: &CountPermits) {}
+
+    fn spill(&self, _: SpillRequest) {}
 
     fn submit_claim(&self, claim: Claim) -> Option<oneshot::Receiver<Outcome>> {
         let (done, outcome) = oneshot::channel();

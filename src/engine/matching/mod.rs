@@ -26,6 +26,7 @@ mod nexus;
 mod polls;
 mod rendezvous;
 mod scaling;
+mod spilled;
 mod stop;
 mod workers;
 
@@ -47,6 +48,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 pub use self::metrics::QueueSeries;
+pub(crate) use broker::rate_of;
 pub use broker::{LEVEL_DEFAULT, STICKY_IDLE_TIMEOUT, TaskIdentity};
 pub use give_back::Undo;
 pub use holders::counted_as;
@@ -357,6 +359,7 @@ impl Queues {
                 }
             }
             notice::Kind::CountPermits(request) => self.inner.shards.count_permits(&request),
+            notice::Kind::Spill(request) => self.inner.shards.spill(request),
             notice::Kind::PermitReport(report) => self.handle_permit_report(report),
             notice::Kind::WorkerHeartbeats(_)
             | notice::Kind::Clock(_)
@@ -369,8 +372,12 @@ impl Queues {
     pub fn describe(&self, request: DescribeQueue) -> QueueDescription {
         const NANOS_PER_MS: u64 = 1_000_000;
         let (queue, wall) = (request.queue.unwrap_or_default(), self.inner.clock.wall());
+        if let Some(poll) = request.announced {
+            self.handle_announcement(&PollRegister { queue: Some(queue.clone()), poll: Some(*poll), left_ms: 0 });
+        }
         let brokers = self.inner.brokers.read();
         let mut described = brokers.describe_version(&queue, request.version.as_ref(), Instant::now(), wall);
+        described.is_reassigning = brokers.is_reassigning(Instant::now());
         if request.poller_history_ms > 0 {
             let oldest = wall.saturating_sub_unsigned(request.poller_history_ms.saturating_mul(NANOS_PER_MS));
             described.pollers.retain(|poller| poller.last_access_time.as_ref().is_some_and(|at| nanos(at) >= oldest));
@@ -487,6 +494,19 @@ impl Queues {
         self.claim_all(matches);
     }
 
+    fn handle_announcement(&self, register: &PollRegister) {
+        let now = Instant::now();
+        let brokers = self.brokers_with_room(
+            |brokers| brokers.has_room_for_poll(register),
+            |brokers| brokers.make_room_for_poll(register, now),
+        );
+        if let (Some(queue), Some(poll)) = (&register.queue, &register.poll)
+            && !self.inner.polls.is_gone(queue, &poll.worker_instance_key)
+        {
+            brokers.announce_poll(queue, poll, now, self.inner.clock.wall());
+        }
+    }
+
     fn handle_cancel(&self, node: u64, cancel: PollCancel) {
         if let Some(queue) = &cancel.queue {
             self.inner.brokers.read().cancel(queue, node, &cancel.poll_ids);
@@ -569,6 +589,7 @@ impl Queues {
                 let rejected = PollCancel { queue: Some(queue), poll_ids: vec![poll_id] };
                 self.send_notice(node, notice::Kind::PollRejected(rejected));
             }
+            broker::Followup::Spill(request) => self.broadcast(&notice::Kind::Spill(request)),
             broker::Followup::RequestOffers(queue) => self.broadcast(&subscription(queue, None)),
             broker::Followup::RequestMissing { queue, node, group_id } => {
                 ::metrics::counter!("task_queue_offers_missed").increment(1);

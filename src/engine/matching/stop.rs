@@ -12,6 +12,7 @@
 //! commit only after the stopped node restarts, long after the poll has ended. For the same reason, a stopping node
 //! waits until other members have finished undoing task starts.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_base::in_flight::wait_until;
@@ -44,6 +45,8 @@ pub(super) struct Members {
     /// Those of them that are fit, or all if none is.
     pub brokers: Vec<u64>,
     pub topology: Topology,
+    /// The nodes that have recently ceased to be brokers, and when.
+    pub former: BTreeMap<u64, Instant>,
     /// The last time that a live member was seen in the withdrawn state, or `None` if that was not recent.
     departure: Option<Instant>,
 }
@@ -51,7 +54,15 @@ pub(super) struct Members {
 impl Members {
     pub fn alone(me: u64) -> Self {
         let (live, staying, brokers) = (vec![me], vec![me], vec![me]);
-        Self { live, unfit: Vec::new(), staying, brokers, topology: Topology::default(), departure: None }
+        Self {
+            live,
+            unfit: Vec::new(),
+            staying,
+            brokers,
+            topology: Topology::default(),
+            former: BTreeMap::new(),
+            departure: None,
+        }
     }
 }
 
@@ -135,7 +146,9 @@ impl Queues {
                 false => members.departure.filter(|seen| seen.elapsed() < DEPARTURE_TIME),
             };
             let changed = members.brokers != brokers;
-            members.brokers = brokers;
+            let before = std::mem::replace(&mut members.brokers, brokers.clone());
+            members.former.extend(before.into_iter().map(|node| (node, Instant::now())));
+            members.former.retain(|node, at| !brokers.contains(node) && at.elapsed() < super::workers::PRESENCE_TIME);
             changed
         };
         if changed {

@@ -6,8 +6,11 @@ use std::time::Duration;
 use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_base::memory::{self, Account, Charge, Priority, Tenant, weigh};
 use bristlecone_machine::reply;
+use bristlecone_machine::time::{UnixNanos, nanos};
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, TaskKind, WorkerShutdown, request, response};
+use bristlecone_proto::node::{
+    ListWorkersRequest, QueueKey, Request, TaskKind, WorkerList, WorkerShutdown, request, response,
+};
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_proto::temporal::api::workflowservice::v1::ShutdownWorkerRequest;
@@ -17,6 +20,8 @@ use tokio::time::Instant;
 use super::Queues;
 use crate::metadata::Meta;
 
+/// A worker counts as present for this long after a poll. A running worker polls or sends a heartbeat every minute.
+pub(super) const PRESENCE_TIME: Duration = Duration::from_secs(90);
 /// Maximum memory for one heartbeat, in bytes. A heartbeat from an SDK takes a few thousand bytes.
 const HEARTBEAT_BYTES_MAX: usize = 256 << 10;
 /// Minimum interval between sweeps for expired heartbeats.
@@ -33,6 +38,8 @@ pub struct WorkerRegistry {
     queues: Queues,
     account: Account,
     known: Mutex<Heartbeats>,
+    /// When this node started, if an earlier process may have known workers.
+    restarted: Option<(Instant, UnixNanos)>,
 }
 
 #[derive(Debug, Default)]
@@ -47,7 +54,12 @@ struct Heartbeats {
 impl WorkerRegistry {
     /// Creates an empty registry that charges its heartbeats to `account`.
     pub fn new(meta: Meta, queues: Queues, account: Account) -> Self {
-        Self { meta, queues, account, known: Mutex::default() }
+        Self { meta, queues, account, known: Mutex::default(), restarted: None }
+    }
+
+    /// Records that the node has just restarted, and has thereby lost its polls and heartbeats.
+    pub fn after_restart(self) -> Self {
+        Self { restarted: Some((Instant::now(), self.queues.wall())), ..self }
     }
 
     /// Stores heartbeats on this node.
@@ -98,37 +110,59 @@ impl WorkerRegistry {
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if a node has no memory for the list.
     pub async fn heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>, Rejection> {
+        Ok(self.list(namespace_id).await?.heartbeats)
+    }
+
+    /// Like [`WorkerRegistry::heartbeats`], but also says whether the cluster may have lost track of a worker.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if a node has no memory for the list.
+    pub async fn list(&self, namespace_id: &str) -> Result<WorkerList, Rejection> {
         let mut all = self.local_heartbeats(namespace_id)?;
         let Responses { by_node, silent } =
             ask_members(self.other_members(), |node| self.remote_heartbeats(node, namespace_id)).await;
         if !silent.is_empty() {
-            // Temporal's API has no field in which to say that the list is incomplete.
             tracing::debug!(?silent, "the list of workers lacks those of some members");
         }
-        for heartbeats in by_node.into_values() {
-            all.extend(heartbeats?);
+        let mut is_incomplete = self.has_forgotten(namespace_id) || self.lacks_node(|node| by_node.contains_key(&node));
+        for list in by_node.into_values() {
+            let list = list?;
+            is_incomplete |= list.is_incomplete;
+            all.extend(list.heartbeats);
         }
         let mut latest: HashMap<String, WorkerHeartbeat> = HashMap::new();
         for heartbeat in all {
-            let time = |h: &WorkerHeartbeat| h.heartbeat_time.as_ref().map_or(0, bristlecone_machine::time::nanos);
+            let time = |h: &WorkerHeartbeat| h.heartbeat_time.as_ref().map_or(0, nanos);
             let known = latest.get(&heartbeat.worker_instance_key);
             if known.is_none_or(|known| time(known) <= time(&heartbeat)) {
                 latest.insert(heartbeat.worker_instance_key.clone(), heartbeat);
             }
         }
-        Ok(latest.into_values().filter(|heartbeat| heartbeat.status() != WorkerStatus::Shutdown).collect())
+        let heartbeats = latest.into_values().filter(|it| it.status() != WorkerStatus::Shutdown).collect();
+        Ok(WorkerList { heartbeats, is_incomplete })
+    }
+
+    /// Returns whether this node may have lost polls or heartbeats that their workers have not repeated yet.
+    fn has_forgotten(&self, namespace_id: &str) -> bool {
+        let created = self.meta.view().namespace_by_id(namespace_id).and_then(|entry| entry.record.created);
+        let restarted = self.restarted.filter(|(_, wall)| created.is_none_or(|created| nanos(&created) < *wall));
+        let displaced = self.queues.inner.brokers.read().displaced_at(namespace_id);
+        restarted.map(|(at, _)| at).max(displaced).is_some_and(|at| at.elapsed() < PRESENCE_TIME)
+    }
+
+    /// Returns whether a node that has recently served workers is missing from the responses.
+    fn lacks_node(&self, has_responded: impl Fn(u64) -> bool) -> bool {
+        let members = self.queues.inner.members.read();
+        let former = members.former.iter().filter(|(_, at)| at.elapsed() < PRESENCE_TIME).map(|(node, _)| node);
+        members.live.iter().chain(former).any(|node| *node != self.queues.inner.me && !has_responded(*node))
     }
 
     /// Returns a member's heartbeats, charged to the current call. The inner error is a lack of memory on either node.
-    async fn remote_heartbeats(
-        &self,
-        node: u64,
-        namespace_id: &str,
-    ) -> Result<Result<Vec<WorkerHeartbeat>, Rejection>, String> {
+    async fn remote_heartbeats(&self, node: u64, namespace_id: &str) -> Result<Result<WorkerList, Rejection>, String> {
         let list = request::Kind::ListWorkers(ListWorkersRequest { namespace_id: namespace_id.to_string() });
         match self.queues.inner.peers.ask(node, list, Instant::now() + PEER_TIMEOUT).await {
             Ok(Some(response::Kind::Workers(list))) => {
-                Ok(memory::hold(weigh(&list)).map(|()| list.heartbeats).map_err(Into::into))
+                Ok(memory::hold(weigh(&list)).map(|()| list).map_err(Into::into))
             }
             Ok(Some(response::Kind::Failed(rejection))) if rejection.code == reply::code::RESOURCE_EXHAUSTED => {
                 Ok(Err(rejection))
@@ -190,7 +224,9 @@ impl WorkerRegistry {
     /// Responds to another node's request for the heartbeats that this node holds for a namespace.
     pub fn serve_list_workers(&self, namespace_id: &str) -> response::Kind {
         match self.local_heartbeats(namespace_id) {
-            Ok(heartbeats) => response::Kind::Workers(bristlecone_proto::node::WorkerList { heartbeats }),
+            Ok(heartbeats) => {
+                response::Kind::Workers(WorkerList { heartbeats, is_incomplete: self.has_forgotten(namespace_id) })
+            }
             Err(rejection) => response::Kind::Failed(rejection),
         }
     }

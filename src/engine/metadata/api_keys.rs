@@ -5,6 +5,7 @@
 //! revoked key is kept for a while, so that its users get a precise error and a delayed retry of its creation cannot
 //! restore it. Each creation deletes the records that are no longer needed.
 
+use bristlecone_base::tls::format_time;
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
@@ -25,6 +26,11 @@ const MINUTE_NANOS: i64 = 60_000_000_000;
 const RETENTION_NANOS: i64 = 7 * 24 * 60 * MINUTE_NANOS;
 /// Used instead of `RETENTION_NANOS` when there is no room for a new key. It is far longer than any client retries.
 const RETENTION_WHEN_FULL_NANOS: i64 = 10 * MINUTE_NANOS;
+/// How long before its expiry a key in use is reported, and how long after it.
+const WARNING_NANOS: i64 = 14 * 24 * 60 * MINUTE_NANOS;
+const EXPIRED_WARNING_NANOS: i64 = 24 * 60 * MINUTE_NANOS;
+/// A key is in use if it was used this recently, which covers a monthly job.
+const IN_USE_NANOS: i64 = 35 * 24 * 60 * MINUTE_NANOS;
 
 /// Whether a key can be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +61,27 @@ impl KeyState {
             Self::Revoked => "revoked",
         }
     }
+}
+
+/// Returns the keys in use that expire within 14 days or have expired within a day, the earliest first. A revoked key
+/// is never among them.
+pub fn expiring(view: &MetaView, now: UnixNanos) -> Vec<&ApiKey> {
+    let is_used = |key: &ApiKey| key.last_used.is_some_and(|last| now.saturating_sub(nanos(&last)) < IN_USE_NANOS);
+    let is_near = |key: &ApiKey| (-EXPIRED_WARNING_NANOS..=WARNING_NANOS).contains(&end_of(key).saturating_sub(now));
+    let keys = view.api_keys().values().map(|key| &**key);
+    let mut keys: Vec<_> = keys.filter(|key| key.revoked.is_none() && is_used(key) && is_near(key)).collect();
+    keys.sort_by_key(|key| end_of(key));
+    keys
+}
+
+/// Returns a message for each [`expiring`] key.
+pub fn warnings(view: &MetaView, now: UnixNanos) -> Vec<String> {
+    let describe = |key: &ApiKey| {
+        let verb = if KeyState::of(key, now) == KeyState::Active { "expires" } else { "expired" };
+        let [end, used] = [key.expires, key.last_used].map(|time| format_time(time.unwrap_or_default().seconds));
+        format!("API key {} ({}) {verb} at {end}, and was last used at {used}", key.id, key.name)
+    };
+    expiring(view, now).into_iter().map(describe).collect()
 }
 
 /// Stores a new key. A retry returns the stored record.

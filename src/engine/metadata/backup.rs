@@ -1,15 +1,19 @@
 //! Decides changes to the backup settings, and records the coordinator's progress (`src/backup/coordinator`).
 //!
 //! # Contract
-//! Progress describes what one target holds, so it is discarded when the destination or the key changes. It is saved
-//! only on top of the revision that the coordinator read.
+//! Progress describes what one target holds, so it is discarded when the destination changes. It is saved only on top
+//! of the revision that the coordinator read.
+//!
+//! After a change of the key, the stored log continues under the new key, and the coordinator replaces the base.
 
 use std::collections::BTreeMap;
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::Message;
-use bristlecone_proto::backup::{BaseProgress, Change, Chunk, Gap, Progress, SetSchedule, State, Target, change};
+use bristlecone_proto::backup::{
+    BaseProgress, Change, Chunk, Gap, Progress, RetiredKey, SetSchedule, State, Target, change,
+};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_storage::runtime::UnixNanos;
@@ -20,6 +24,8 @@ use super::view::MetaView;
 use crate::put_row::PutRow;
 
 const DAY: UnixNanos = 24 * 3_600 * 1_000_000_000;
+/// The most replaced keys that the status reports.
+const RETIRED_KEYS_MAX: usize = 32;
 
 /// Returns the metadata call that makes a change.
 pub fn call(kind: change::Kind) -> meta_call::Kind {
@@ -56,6 +62,13 @@ pub fn restorable_periods(progress: &Progress, stored_until: Option<UnixNanos>) 
         periods = periods.into_iter().flat_map(split).filter(|(from, until)| from <= until).collect();
     }
     periods
+}
+
+/// Returns whether any stored restore point may need `key`.
+pub fn is_key_needed(progress: &Progress, key: &RetiredKey) -> bool {
+    // The store has the times of points in whole milliseconds.
+    let millis = |time| nanos(&time) / 1_000_000;
+    key.needed_before.zip(progress.oldest).is_none_or(|(before, oldest)| millis(oldest) < millis(before))
 }
 
 /// Forgets the bases and the stored log, so that the next restore point needs a new base. If `gap_from` is set, it also
@@ -113,10 +126,10 @@ pub(super) fn change(
         }
         change::Kind::SetSchedule(SetSchedule { target: Some(target), schedule }) => {
             set_target(&mut state, target)?;
-            state.schedule = schedule;
+            (state.schedule, state.inherited) = (schedule, None);
         }
         change::Kind::SetSchedule(SetSchedule { target: None, .. }) => {
-            (state.target, state.schedule) = (None, None);
+            (state.target, state.schedule, state.inherited) = (None, None, None);
             if before.target.is_some() {
                 discard_progress(&mut state);
             }
@@ -168,14 +181,31 @@ fn set_target(state: &mut State, target: Target) -> Result<(), Rejection> {
             // The stored points remain valid, and a pending run continues with the new key.
             let has_gap = is_continuous(state);
             let progress = state.progress.get_or_insert_default();
-            let newest = progress.point.as_ref().and_then(|point| point.time.as_ref()).map(nanos);
-            end_chain(progress, newest.filter(|_| has_gap), "the backup key has changed");
+            if current.key_id.is_empty() {
+                // A reader with a key rejects unencrypted objects, so no restore point can have both kinds.
+                let newest = progress.point.as_ref().and_then(|point| point.time.as_ref()).map(nanos);
+                end_chain(progress, newest.filter(|_| has_gap), "encryption was turned on");
+            } else {
+                retire_key(progress, &current.key_id, &target.key_id);
+            }
             state.revision += 1;
         }
         _ => discard_progress(state),
     }
     state.target = Some(target);
     Ok(())
+}
+
+fn retire_key(progress: &mut Progress, old: &str, new: &str) {
+    // The chunks that are stored so far need the old key.
+    progress.upload = None;
+    if progress.base.is_none() {
+        progress.shipped.clear();
+    }
+    let keys = &mut progress.retired_keys;
+    keys.retain(|key| key.id != new);
+    keys.push(RetiredKey { id: old.to_owned(), needed_before: None });
+    keys.drain(..keys.len().saturating_sub(RETIRED_KEYS_MAX));
 }
 
 /// Forgets what the destination holds, and cancels the runs that were meant for it.

@@ -186,7 +186,8 @@ fn changed(mut limit: ConcurrencyLimit, change: ChangeConcurrencyLimit) -> Concu
 /// Checks that one more task queue of the namespace may have a limit.
 fn check_new(view: &MetaView, namespace_id: &str) -> Result<(), Rejection> {
     let limits = view.concurrency_limits();
-    let (scope, max) = if limits.of_namespace(namespace_id).count() >= NAMESPACE_QUEUES_MAX {
+    let own = view.namesakes(namespace_id).flat_map(|id| limits.of_namespace(id)).count();
+    let (scope, max) = if own >= NAMESPACE_QUEUES_MAX {
         ("namespace", NAMESPACE_QUEUES_MAX)
     } else if limits.iter().count() >= QUEUES_MAX {
         ("cluster", QUEUES_MAX)

@@ -105,6 +105,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::ConfigurePlacement(change) => {
             reply.cluster = Some(super::placement::configure(view, &mut rows, change)?);
         }
+        meta_call::Kind::SaveSilences(save) => super::placement::save_silences(view, &mut rows, save),
         meta_call::Kind::SizedForNodes(nodes) => super::placement::record_size(view, &mut rows, nodes),
         meta_call::Kind::IndexProgress(progress) => super::indexes::record_progress(view, &mut rows, progress, now),
     }
@@ -128,7 +129,8 @@ fn update_queue_config(
     };
     let known = view.queue_config(&queue);
     if known.is_none() {
-        let own = view.queue_configs().keys().filter(|(namespace, ..)| *namespace == queue.namespace_id).count();
+        let owners: Vec<&str> = view.namesakes(&queue.namespace_id).collect();
+        let own = view.queue_configs().keys().filter(|(namespace, ..)| owners.contains(&namespace.as_str())).count();
         size::check_share(own + 1, view.queue_configs().len() + 1, QUEUE_CONFIGS_MAX, "task queue configurations")?;
     }
     let mut config = known.map(|config| (**config).clone()).unwrap_or_default();
@@ -151,7 +153,10 @@ fn update_queue_config(
     }
     config.fairness_weight_overrides.extend(request.set_fairness_weight_overrides);
     if update.overrides_max.is_some_and(|limit| config.fairness_weight_overrides.len() as u64 > limit) {
-        return Err(reply::invalid_argument("fairness weight overrides update rejected: exceeding maximum key size"));
+        return Err(reply::invalid_argument(
+            "fairness weight overrides update rejected: exceeding maximum key size \
+             (setting: matching.maxFairnessKeyWeightOverrides)",
+        ));
     }
     let row = Key::QueueConfig {
         namespace: Id::new(&queue.namespace_id),

@@ -228,7 +228,12 @@ mod tests {
 
         fn delete_shop(&mut self, allow_targets: bool) -> Result<(), (i32, String)> {
             let namespace = Some(shop(1, NamespaceState::Deleted));
-            self.call(meta_call::Kind::DeleteNamespace(DeleteNamespace { namespace, allow_targets })).map(|_| ())
+            self.call(meta_call::Kind::DeleteNamespace(DeleteNamespace {
+                namespace,
+                allow_targets,
+                ..Default::default()
+            }))
+            .map(|_| ())
         }
 
         /// Returns the endpoint as a client would see it.

@@ -166,6 +166,8 @@ fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNano
     let refuse = |problem: &str| Err(reply::failed_precondition(format!("namespace {} {problem}", known.record.name)));
     match namespace.migration.as_deref_mut() {
         _ if known.is_deleted() => return refuse("has the same id, and has not been removed yet; retry later"),
+        // The source chooses the id. It must not get the forwarded calls of another namespace.
+        _ if known.record.name != source.name => return refuse("has the same id, but another name"),
         Some(migration) if migration.phase().is_importing() => {
             (migration.endpoint, migration.options) = (wanted.endpoint, wanted.options);
         }
@@ -252,6 +254,7 @@ fn first_attempt(
         started: Some(timestamp(now)),
         changed: Some(timestamp(now)),
         has_paused_schedules: earlier.is_some_and(|earlier| earlier.has_paused_schedules),
+        takeover_time: earlier.map_or(0, |earlier| earlier.takeover_time),
         ..wanted
     }))
 }
@@ -381,6 +384,7 @@ fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNano
         Phase::Paused => migration.cutover.get_or_insert_default().paused = Some(timestamp(now)),
         Phase::Copying if !step.failure.is_empty() => end_cutover(migration, step.failure, now),
         Phase::Watching => {
+            migration.takeover_time = now;
             // Temporal's schedules stay paused permanently.
             migration.has_paused_schedules = false;
             // From now on, a direct write is one that this cluster lacks.

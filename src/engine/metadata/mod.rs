@@ -6,6 +6,7 @@
 //! is acknowledged when every live member has applied it, or two seconds after it commits.
 
 pub mod api_keys;
+pub mod authority;
 pub mod backup;
 pub mod concurrency;
 pub mod decide;
@@ -14,6 +15,9 @@ pub mod deployments;
 pub mod endpoints;
 pub mod feature_level;
 mod forwarded;
+pub mod grace;
+#[cfg(test)]
+mod guard_tests;
 pub mod hold;
 mod indexes;
 pub mod jobs;
@@ -22,6 +26,7 @@ pub mod migration;
 mod namespaces;
 pub mod peer_credentials;
 pub mod placement;
+pub mod retention;
 pub mod rules;
 mod service;
 mod size;

@@ -20,6 +20,8 @@ pub(super) struct Namespaces {
     /// The rows that map names to ids, by [`bucket_of`] the name.
     ids: BTreeMap<u8, Bucket<Arc<str>>>,
     sorted: Arc<OnceLock<Vec<Arc<NamespaceEntry>>>>,
+    /// The ids of the namespaces that `DeleteNamespace` has deleted, by their original name.
+    deleted: Arc<BTreeMap<String, BTreeSet<String>>>,
     /// Replaced only when its content changes.
     pub frozen: FrozenNamespaces,
     /// The ids of those whose calls a migration forwards, queues or refuses, or may soon.
@@ -42,6 +44,11 @@ impl Namespaces {
         self.by_id(self.ids.get(&bucket_of(name))?.get(name)?)
     }
 
+    /// Returns the deleted namespaces whose original name is `name`.
+    pub fn deleted(&self, name: &str) -> impl Iterator<Item = &NamespaceEntry> + use<'_> {
+        self.deleted.get(name).into_iter().flatten().filter_map(|id| self.by_id(id)).map(|entry| &**entry)
+    }
+
     /// Returns the number of namespaces.
     pub fn count(&self) -> usize {
         self.by_id.values().map(|bucket| bucket.len()).sum()
@@ -60,6 +67,11 @@ impl Namespaces {
     /// Adds or replaces a namespace.
     pub fn put(&mut self, entry: NamespaceEntry) {
         let entry = Arc::new(entry);
+        self.unlist_deleted(&entry.record.id);
+        if entry.record.deleted.is_some() {
+            let ids = Arc::make_mut(&mut self.deleted).entry(entry.original_name().to_owned()).or_default();
+            ids.insert(entry.record.id.clone());
+        }
         self.set_frozen(&entry.record.id, entry.is_frozen());
         let phase = entry.record.migration_phase();
         if phase.is_held() || phase.is_exporting() || phase == Phase::Watching {
@@ -74,6 +86,7 @@ impl Namespaces {
     /// Removes a namespace, but not the row that maps its name.
     pub fn remove(&mut self, id: &str) {
         self.set_frozen(id, false);
+        self.unlist_deleted(id);
         self.moving.remove(id);
         set(&mut self.by_id, id, None);
         self.sorted = Arc::default();
@@ -90,6 +103,12 @@ impl Namespaces {
         let is_live = |all: &Self, id: &str| all.by_id(id).is_some_and(|entry| !entry.is_deleted());
         let mut ids = self.unshared_ids(before).chain(before.unshared_ids(self));
         ids.any(|id| !is_live(self, id) && (is_live(before, id) || before.by_id(id).is_none()))
+    }
+
+    fn unlist_deleted(&mut self, id: &str) {
+        if self.by_id(id).is_some_and(|known| known.record.deleted.is_some()) {
+            Arc::make_mut(&mut self.deleted).retain(|_, ids| !ids.remove(id) || !ids.is_empty());
+        }
     }
 
     fn set_frozen(&mut self, id: &str, is_frozen: bool) {

@@ -5,7 +5,7 @@
 //! A shard's record holds its actual voters and at most one *move*, which adds a voter, drops one, or swaps one for
 //! another. The shard's leader carries the move out (`src/node/reconciler/membership.rs`), and the next one is planned
 //! only once that leader reports the result. A shard that is splitting is left as it is, unless the split is
-//! stuck and the shard lacks a voter.
+//! stuck and a voter is missing, leaving, full or not working.
 //!
 //! Each round takes these steps in order, and a freeze leaves only the first and the replacement of leaders:
 //! 1. The moves that replace a leaving, lost or full voter, or reach the replication factor (`moves.rs`, `rebuild.rs`).
@@ -45,7 +45,8 @@ use crate::put_row::PutRow;
 pub use forecast::forecast;
 pub use meta_group::{meta_leader, meta_voters};
 pub use moves::requested_move;
-pub use rebuild::{lost, outage};
+pub(super) use rebuild::save_silences;
+pub use rebuild::{lost, outage, silences_to_save};
 pub(super) use settings::configure;
 pub use settings::{REBUILD_AFTER_DEFAULT, REBUILD_AFTER_MIN, is_home, rebuild_after, settings};
 pub(super) use sizing::record_size;

@@ -63,7 +63,9 @@ pub fn create(
         remove_first_expired(rules, now);
     }
     if rules.len() >= limit {
-        return Err(reply::invalid_argument(format!("Workflow Rule limit exceeded. Max: {limit}")));
+        return Err(reply::invalid_argument(format!(
+            "Workflow Rule limit exceeded. Max: {limit} (setting: frontend.maxWorkflowRulesPerNamespace)"
+        )));
     }
     if rules.contains_key(&id) {
         return Err(reply::invalid_argument("Workflow Rule with this ID already exists."));
@@ -95,7 +97,8 @@ fn remove_first_expired(rules: &mut BTreeMap<String, record::WorkflowRule>, now:
     }
 }
 
-fn expires(rule: &record::WorkflowRule) -> Option<UnixNanos> {
+/// Returns when a rule expires, if it does.
+pub(super) fn expires(rule: &record::WorkflowRule) -> Option<UnixNanos> {
     rule.rule.as_ref()?.spec.as_ref()?.expiration_time.as_ref().map(nanos)
 }
 
@@ -282,7 +285,10 @@ mod tests {
     fn the_limit_counts_only_unexpired_rules() {
         let rules = [rule("a", "Attempts > 1", None), rule("b", "Attempts > 1", Some(5 * SECOND))];
         let create = |id: &str, now: i64| create_in(&view(&rules), rule(id, "Attempts > 1", None), now);
-        assert_eq!(create("c", 5 * SECOND), Err("Workflow Rule limit exceeded. Max: 2".into()));
+        assert_eq!(
+            create("c", 5 * SECOND),
+            Err("Workflow Rule limit exceeded. Max: 2 (setting: frontend.maxWorkflowRulesPerNamespace)".into())
+        );
         assert_eq!(create("c", 6 * SECOND), Ok((vec!["a".into(), "c".into()], 1)));
         assert_eq!(create("", 0), Err("Workflow Rule ID is not set.".into()));
         let one = view(&rules[..1]);

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::members::ask_members;
 use bristlecone_base::node_health::quorum::LostQuorums;
 use bristlecone_base::retry::RetryPolicy;
@@ -22,9 +23,10 @@ use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::decide::decide;
+use super::authority::{self, Authority, decide_as};
 use super::deletions::Deletions;
 use super::forwarded::Forwarded;
+use super::grace;
 use super::jobs::Jobs;
 use super::view::MetaView;
 
@@ -119,6 +121,7 @@ pub struct Meta {
 
 #[derive(Debug)]
 struct Change {
+    authority: Authority,
     call: meta_call::Kind,
     respond: oneshot::Sender<Result<MetaReply, ChangeError>>,
 }
@@ -137,6 +140,7 @@ pub struct MetaActor {
     group: Group,
     view: watch::Receiver<Arc<MetaView>>,
     clock: Arc<dyn Clock>,
+    dynamic: Arc<DynamicConfig>,
     mailbox: mpsc::Receiver<Change>,
     deletions: Deletions,
 }
@@ -149,12 +153,19 @@ impl Meta {
         view: watch::Receiver<Arc<MetaView>>,
         peers: Peers,
         clock: Arc<dyn Clock>,
+        dynamic: Arc<DynamicConfig>,
     ) -> (Self, MetaActor) {
         let (sender, mailbox) = mpsc::channel(WAITING_MAX);
         let deletions = Deletions::new(view.clone());
         let jobs = Jobs::new(view.clone(), group.leadership(), Arc::clone(&clock));
-        let actor =
-            MetaActor { group: group.clone(), view: view.clone(), clock, mailbox, deletions: deletions.clone() };
+        let actor = MetaActor {
+            group: group.clone(),
+            view: view.clone(),
+            clock,
+            dynamic,
+            mailbox,
+            deletions: deletions.clone(),
+        };
         let (barriers, lost_quorums, forwarded) = (Arc::default(), LostQuorums::default(), Forwarded::new());
         (Self { me, view, group, peers, mailbox: sender, barriers, lost_quorums, deletions, forwarded, jobs }, actor)
     }
@@ -194,7 +205,8 @@ impl Meta {
         &self.group
     }
 
-    /// Commits a change, then waits up to two seconds for this node and all live members to apply it.
+    /// Commits a change, then waits up to two seconds for this node and all live members to apply it. The change
+    /// has the authority of the enclosing [`authority::scope`].
     ///
     /// # Errors
     /// Returns the leader's rejection, or `UNAVAILABLE` if the quorum is lost, no leader was found in time, or the
@@ -257,7 +269,7 @@ impl Meta {
                 Some(node) if node == self.me => {
                     // Apply the deadline here too. A leader without a quorum can take a long time to step down, and it
                     // decides nothing in the meantime.
-                    let decided = timeout_at(deadline, self.call_local(call.clone())).await;
+                    let decided = timeout_at(deadline, self.call_local(call.clone(), authority::current())).await;
                     decided.unwrap_or(Err(ChangeError::Unknown))
                 }
                 Some(node) => self.call_remote(node, call.clone(), deadline).await,
@@ -276,8 +288,8 @@ impl Meta {
     }
 
     /// Decides a change that another node forwarded, and returns the response for that node.
-    pub async fn serve(&self, call: meta_call::Kind) -> response::Kind {
-        match self.call_local(call).await {
+    pub async fn serve(&self, call: meta_call::Kind, authority: Authority) -> response::Kind {
+        match self.call_local(call, authority).await {
             Ok(reply) => response::Kind::Meta(reply),
             Err(ChangeError::Rejected(rejection)) => {
                 response::Kind::Meta(MetaReply { rejected: Some(rejection), ..MetaReply::default() })
@@ -294,14 +306,15 @@ impl Meta {
         self.group.wait_applied(index, wait).await.is_ok()
     }
 
-    async fn call_local(&self, call: meta_call::Kind) -> Result<MetaReply, ChangeError> {
+    async fn call_local(&self, call: meta_call::Kind, authority: Authority) -> Result<MetaReply, ChangeError> {
         let (respond, reply) = oneshot::channel();
-        self.mailbox.try_send(Change { call, respond }).map_err(|_| ChangeError::NotLeader)?;
+        self.mailbox.try_send(Change { authority, call, respond }).map_err(|_| ChangeError::NotLeader)?;
         reply.await.unwrap_or(Err(ChangeError::Unknown))
     }
 
     async fn call_remote(&self, node: u64, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, ChangeError> {
-        match self.peers.ask(node, request::Kind::Meta(MetaCall { kind: Some(call) }), deadline).await {
+        let call = MetaCall { kind: Some(call), authority: authority::current().into() };
+        match self.peers.ask(node, request::Kind::Meta(call), deadline).await {
             Ok(Some(response::Kind::Meta(MetaReply { rejected: Some(rejection), .. }))) => {
                 Err(ChangeError::Rejected(rejection))
             }
@@ -386,7 +399,7 @@ impl MetaActor {
                     continue;
                 }
             };
-            let Some(Change { call, respond }) = change else { return };
+            let Some(Change { authority, call, respond }) = change else { return };
             // A caller that has timed out does not expect its change to be applied later.
             if respond.is_closed() {
                 continue;
@@ -398,17 +411,18 @@ impl MetaActor {
             }
             let view = view.borrow().clone();
             time = time.max(self.clock.wall());
-            let (rows, mut reply) =
-                match decide(&view, call, time).and_then(|decided| self.check_storage_limits(decided)) {
-                    Ok(decided) => decided,
-                    Err(rejection) => {
-                        // Confirm leadership first, because a deposed leader could reject based on a stale view.
-                        let confirmed = self.group.confirm(&epoch).await.is_ok();
-                        let error = if confirmed { ChangeError::Rejected(rejection) } else { ChangeError::NotLeader };
-                        drop(respond.send(Err(error)));
-                        continue;
-                    }
-                };
+            let decided = decide_as(authority, &view, call, time)
+                .map(|decided| grace::begin(&view, decided, &self.dynamic, time));
+            let (rows, mut reply) = match decided.and_then(|decided| self.check_storage_limits(decided)) {
+                Ok(decided) => decided,
+                Err(rejection) => {
+                    // Confirm leadership first, because a deposed leader could reject based on a stale view.
+                    let confirmed = self.group.confirm(&epoch).await.is_ok();
+                    let error = if confirmed { ChangeError::Rejected(rejection) } else { ChangeError::NotLeader };
+                    drop(respond.send(Err(error)));
+                    continue;
+                }
+            };
             if rows.is_empty() {
                 // A no-op also depends on the view, so confirm leadership here too.
                 let confirmed = self.group.confirm(&epoch).await.is_ok();

@@ -1,5 +1,7 @@
 //! Limits the size of the metadata, all of which every node keeps in memory.
 
+use std::collections::BTreeSet;
+
 use bristlecone_base::memory::weigh;
 use bristlecone_machine::reply;
 use bristlecone_proto::Message;
@@ -56,10 +58,14 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
         return Ok(());
     }
     let owner = changed.namespace.as_ref().map(|namespace| namespace.id.as_str()).or(owner);
+    // A new namespace is not in the view yet.
+    let deleted = changed.namespace.iter().flat_map(|it| view.deleted_namespaces(&it.name));
+    let owners = owner.into_iter().flat_map(|id| view.namesakes(id));
+    let owners: BTreeSet<&str> = owners.chain(deleted.map(|entry| entry.record.id.as_str())).collect();
     let (mut own, mut total) = (weight, weight);
     for (namespace_id, bytes) in large_records(view) {
         total += bytes;
-        own += if namespace_id == owner { bytes } else { 0 };
+        own += if namespace_id.is_some_and(|id| owners.contains(id)) { bytes } else { 0 };
     }
     // Endpoints belong to the operator, who has no share.
     check_share(if owner.is_some() { own } else { 0 }, total, TOTAL_BYTES_MAX, "bytes of metadata")

@@ -2,14 +2,15 @@
 //!
 //! # Contract
 //! - An intent names the child and the cut for one generation of a shard. It is never withdrawn, so a leader may act on
-//!   it however stale its view is. Until it is finished, a move may only replace a voter that is down or missing. Both
-//!   halves continue such a move.
+//!   it however stale its view is. Until it is finished, a move may only replace a voter that is missing, full or
+//!   not working, or take a replica from a leaving node. Both halves continue such a move.
 //! - The shard's log decides when the split happens (`shard::split`). Until the map follows, the parent's record stands
 //!   for both halves, which are on the same nodes.
 //! - One entry replaces the intent with both halves, so every view gives each slot to exactly one shard.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Cluster, Shard, Split};
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
@@ -84,8 +85,9 @@ pub(super) fn child_of(parent: &Shard, Split { child_group_id, cut }: Split) -> 
 /// passes, because its compare-and-set fails.
 pub(super) fn check_replacement(view: &MetaView, shard: &Shard) -> Result<(), Rejection> {
     let Some(known) = view.shard(shard.group_id).filter(|known| known.version == shard.version) else { return Ok(()) };
-    let only_drops = shard.current_move.is_some_and(|current| current.target == 0);
-    if known.current_split == shard.current_split && (known.current_split.is_none() || !only_drops) {
+    let dropped = shard.current_move.filter(|current| current.target == 0);
+    let can_wait = dropped.is_some_and(|current| view.state_of(current.source) != State::Leaving);
+    if known.current_split == shard.current_split && (known.current_split.is_none() || !can_wait) {
         return Ok(());
     }
     Err(reply::failed_precondition(format!("shard {} is being split; retry in a moment", shard.group_id)))

@@ -27,6 +27,12 @@ pub fn apply(tokens: &Tokens, cluster: &Cluster, now: UnixNanos) {
     tokens.set_keys(&cluster.token_key, others.map(|other| &other.key[..]));
 }
 
+/// Returns whether the key that signed at the time `issued` is valid at `now`. No key outlives a newer one.
+pub fn accepts_tokens_from(cluster: &Cluster, issued: UnixNanos, now: UnixNanos) -> bool {
+    let mut old = cluster.other_token_keys.iter().filter(|key| key.expires.as_ref().is_some_and(|at| nanos(at) > now));
+    cluster.token_key_since <= issued || old.any(|key| key.since <= issued)
+}
+
 /// Takes one step of a rotation. Idempotent.
 pub(super) fn change(
     view: &MetaView,
@@ -43,11 +49,12 @@ pub(super) fn change(
     let others = &mut cluster.other_token_keys;
     others.retain(|other| other.expires.as_ref().is_some_and(|at| nanos(at) > now));
     match keep {
-        None => others.push(OtherTokenKey { key, expires: None }),
+        None => others.push(OtherTokenKey { key, expires: None, since: 0 }),
         Some(_) if known.is_none() => return Err(reply::plain(code::ABORTED, "another rotation has begun; retry")),
         Some(keep) => {
             let end = now.saturating_add(duration_nanos(Some(&keep)));
-            others.push(OtherTokenKey { key: std::mem::replace(&mut cluster.token_key, key), expires: None });
+            let since = std::mem::replace(&mut cluster.token_key_since, now);
+            others.push(OtherTokenKey { key: std::mem::replace(&mut cluster.token_key, key), expires: None, since });
             for other in others.iter_mut() {
                 other.expires = Some(timestamp(other.expires.as_ref().map_or(end, |at| nanos(at).min(end))));
             }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use bristlecone_base::prometheus;
 use bristlecone_machine as machine;
-use bristlecone_machine::time::duration_nanos;
+use bristlecone_machine::time::{RealTime, duration_nanos};
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::backup::ClusterDescription;
 use bristlecone_proto::node::{QueueKey, TaskKind};
@@ -27,7 +27,7 @@ use super::concurrency::ConcurrencyLimits;
 use super::deployments::{Deployments, QueueRouting, is_in_ramp};
 use super::hold::HoldKind;
 use super::namespaces::{FrozenNamespaces, Namespaces};
-use super::{DELETED_INFIX, rules};
+use super::{DELETED_INFIX, grace, rules};
 
 /// A snapshot of the cluster metadata.
 #[derive(Debug, Clone, Default)]
@@ -233,6 +233,20 @@ impl MetaView {
         self.namespaces.count()
     }
 
+    /// Returns the deleted namespaces that had this name, and are still stored.
+    pub(super) fn deleted_namespaces(&self, name: &str) -> impl Iterator<Item = &NamespaceEntry> + use<'_> {
+        self.namespaces.deleted(name)
+    }
+
+    /// Returns `id`, and the ids of the other namespaces, deleted or not, with the same original name. They share their
+    /// quotas, so that deleting and registering a namespace renews none.
+    pub fn namesakes<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a str> {
+        let name = self.namespace_by_id(id).map_or("", |entry| entry.original_name());
+        let live = self.namespace(name).map(|entry| &**entry).filter(|entry| entry.record.deleted.is_none());
+        let all = self.deleted_namespaces(name).chain(live).map(|entry| entry.record.id.as_str());
+        all.filter(move |other| *other != id).chain([id])
+    }
+
     /// Returns the namespaces whose calls a migration forwards, queues or refuses, or may soon.
     pub fn moving_namespaces(&self) -> impl Iterator<Item = &Arc<NamespaceEntry>> {
         self.namespaces.moving.iter().filter_map(|id| self.namespace_by_id(id))
@@ -392,7 +406,7 @@ impl NamespaceEntry {
 
     /// Returns whether the namespace's timers, outbound calls and retention are stopped.
     pub fn is_frozen(&self) -> bool {
-        self.is_soft_deleted() || self.is_held()
+        grace::is_frozen(&self.record)
     }
 
     /// Returns whether a migration or a restore holds the namespace, so that only imports change it.
@@ -404,6 +418,16 @@ impl NamespaceEntry {
     pub fn is_soft_deleted(&self) -> bool {
         let state = self.record.former.as_ref().map_or(self.record.state(), record::FormerNamespace::state);
         state == NamespaceState::SoftDeleted
+    }
+
+    /// Returns the name without the suffix that a deletion adds. Settings and quotas go by this name.
+    pub fn original_name(&self) -> &str {
+        let record::Namespace { id, name, deleted, former, .. } = &self.record;
+        match (former, deleted.and_then(|_| name.rsplit_once(DELETED_INFIX))) {
+            (Some(former), _) => &former.name,
+            (None, Some((original, part))) if id.starts_with(part) => original,
+            (None, _) => name,
+        }
     }
 
     /// Returns whether the namespace is deleted but still has its original name.
@@ -422,12 +446,14 @@ impl NamespaceEntry {
             search_attributes: record.search_attributes.clone(),
             retention: duration_nanos(record.retention.as_ref()),
             retention_by_outcome: machine::retention::of_data(&record.data),
+            retention_grace: record.retention_grace.clone(),
             archives: machine::ArchiveParts {
                 history: record.history_archival_state() == ArchivalState::Enabled,
                 visibility: record.visibility_archival_state() == ArchivalState::Enabled,
             },
             rules: record.workflow_rules.values().filter_map(rules::read).collect(),
             is_held: record.migration_phase().is_held(),
+            is_deprecated: record.state() == NamespaceState::Deprecated,
         };
         let metrics = match record.deleted {
             None => prometheus::register_namespace(&record.id, &record.name),
@@ -445,6 +471,10 @@ impl machine::context::NamespaceLookup for MetaView {
 
     fn by_id(&self, id: &str) -> Option<&machine::Namespace> {
         self.namespace_by_id(id).map(|entry| &entry.for_machine)
+    }
+
+    fn timeouts_postponed_until(&self, namespace_id: &str, now: RealTime) -> Option<RealTime> {
+        grace::timeouts_postponed_until(self, namespace_id, now.0).map(RealTime)
     }
 
     fn queue_route(&self, namespace_id: &str, kind: TaskKind, queue: &str) -> Route {

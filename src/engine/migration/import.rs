@@ -10,12 +10,12 @@
 use std::time::Duration;
 
 use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::reply::{self, Cause, code};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::import::Kind;
 use bristlecone_proto::entity::{
     AddDirtyMarker, ClearDirtyMarker, EntityId, Import, ImportProgress, ImportRun, ImportSchedule, InspectImport,
-    RunState,
+    Rejection, RunState,
 };
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
@@ -112,7 +112,9 @@ impl Router {
     async fn send_import(&self, entity: &EntityId, marker_counter: u64, kind: Kind) -> Result<ImportProgress> {
         let (import, deadline) = (copy(marker_counter, kind), Instant::now() + INPUT_TIMEOUT);
         let send = || self.call(entity, import.clone(), deadline);
-        RETRY.begin().until(deadline).run(send, reply::is_transient).await.map(|progress| *progress)
+        // Only an operator can make room, so the migration's status must say so at once.
+        let is_retried = |rejection: &Rejection| reply::is_transient(rejection) && rejection.cause() != Cause::NoRoom;
+        RETRY.begin().until(deadline).run(send, is_retried).await.map(|progress| *progress)
     }
 }
 
@@ -150,6 +152,7 @@ impl RunImport {
     /// - `ALREADY_EXISTS`: another workflow or namespace has the run id.
     /// - `FAILED_PRECONDITION`: the namespace's phase or one of its limits does not allow the import.
     /// - `ABORTED`: the copy is outdated or out of order, so the source must be read again.
+    /// - `RESOURCE_EXHAUSTED`: a quota or a full disk leaves no room.
     /// - Those of [`Router::call`], after 30 seconds of retries.
     pub async fn finish(mut self, mut state: RunState) -> Result<ImportProgress> {
         if planted!(BufferedSignalDropped) {
@@ -162,7 +165,7 @@ impl RunImport {
         let batches = std::mem::take(&mut self.chunk);
         (self.chunk_bytes, self.chunk_events) = (0, 0);
         self.has_sent |= state.is_none();
-        let part = ImportRun { run_id: self.run_id.clone(), batches, state, pending_events: Vec::new() };
+        let part = ImportRun { run_id: self.run_id.clone(), batches, state, ..ImportRun::default() };
         let outcome = self.router.send_import(&self.entity, self.marker_counter, Kind::Run(part.into())).await;
         if outcome.as_ref().is_err_and(|rejection| rejection.code == code::INVALID_ARGUMENT) {
             self.discard().await;

@@ -171,11 +171,25 @@ impl TaskDispatcher {
         version: Option<VersionFilter>,
         deadline: Instant,
     ) -> Result<QueueDescription> {
-        let broker = self.queues.broker_of(&queue);
         let poller_history_ms = self.router.meta().namespace_by_id(&queue.namespace_id).map_or(0, |namespace| {
             self.dynamic.for_namespace(&namespace.record.name).frontend.poller_history_ms.unsigned_abs()
         });
-        let describe = DescribeQueue { queue: Some(queue), version, poller_history_ms };
+        let broker = self.queues.broker_of(&queue);
+        let describe = DescribeQueue { queue: Some(queue), version, poller_history_ms, announced: None };
+        self.describe_on(broker, describe, deadline).await
+    }
+
+    /// Makes a queue's broker list the worker of `poll` as a poller, without giving it a task.
+    ///
+    /// # Errors
+    /// As for [`TaskDispatcher::describe_queue`].
+    pub async fn announce_poll(&self, queue: QueueKey, poll: Poll, deadline: Instant) -> Result<()> {
+        let broker = self.queues.broker_of(&queue);
+        let describe = DescribeQueue { queue: Some(queue), announced: Some(poll.into()), ..DescribeQueue::default() };
+        self.describe_on(broker, describe, deadline).await.map(drop)
+    }
+
+    async fn describe_on(&self, broker: u64, describe: DescribeQueue, deadline: Instant) -> Result<QueueDescription> {
         if broker == self.router.node_id() {
             return Ok(self.queues.describe(describe));
         }

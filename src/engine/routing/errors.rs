@@ -43,9 +43,11 @@ pub(super) fn corrupt_history(error: &prost::DecodeError) -> Rejection {
 /// Converts the failure of a call to a local shard.
 pub(super) fn shard_failure(error: &CallError) -> Rejection {
     match error {
-        CallError::NotLeader { .. } | CallError::WrongShard | CallError::Unknown | CallError::StaleMetadata => {
-            unavailable(&error.to_string())
-        }
+        CallError::NotLeader { .. }
+        | CallError::WrongShard
+        | CallError::Unknown
+        | CallError::StaleMetadata
+        | CallError::AuditFailed => unavailable(&error.to_string()),
         CallError::Busy | CallError::StateTooLarge { .. } => overloaded(&error.to_string()),
         CallError::NoRoom(error) => error.into(),
         CallError::OverBudget(exhausted) => (*exhausted).into(),

@@ -15,6 +15,8 @@
 //! Any node can serve any call. A call is retried within the caller's deadline when that is safe, and an entity's reply
 //! is returned only when it is durable and linearizable. Errors are [`Rejection`]s: gRPC statuses with typed details.
 
+mod batch_condition;
+mod blocked_work;
 mod dispatcher;
 pub mod errors;
 pub(crate) mod fan_out;
@@ -35,6 +37,7 @@ mod workflows;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::runtime::Entropy;
 
+pub use batch_condition::only_if;
 pub use dispatcher::TaskDispatcher;
 pub use errors::{deadline_exceeded, overloaded};
 pub use history::{EventOrder, HistoryClient};

@@ -100,6 +100,8 @@ entity_requests! {
     Reset(entity::Reset) -> Reset(api::ResetWorkflowExecutionResponse);
     Stage(entity::Stage) -> Staged(entity::StageProgress);
     ResetSticky(api::ResetStickyTaskQueueRequest);
+    DescribeProblems(entity::DescribeProblems) -> Problems(entity::RunProblems);
+    RetryWorkflowTask(entity::RetryWorkflowTask) -> IsRetried(bool);
     PauseWorkflow(api::PauseWorkflowExecutionRequest);
     UnpauseWorkflow(api::UnpauseWorkflowExecutionRequest);
     UpdateWorkflowOptions(api::UpdateWorkflowExecutionOptionsRequest)

@@ -5,22 +5,25 @@
 //! published (`src/machine/entity/staging.rs`). All progress is stored in the entity, and is identified by what the
 //! reset copies. So the same request continues an interrupted reset, on any node and even with another request id.
 //!
+//! Quotas apply to the whole run. It is measured before the staging begins, and discarded if a later step finds no room.
+//!
 //! Clients give up after ten seconds or so. If a call is about to time out, its node finishes the reset in the
 //! [`Background`]. Requests that have worked on the same staged run all end with that run, whichever publishes it.
 
 mod reader;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::config::{QuotaSettings, Settings};
 use bristlecone_base::memory;
 use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::reply::{self, Cause, code};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{
-    EntityId, HistoryHead, Input, Origin, Reapply, Reply, Reset, Stage, StageProgress, StagedRun, input,
+    EntityId, HistoryHead, Input, Origin, Reapply, Rejection, Reply, Reset, Stage, StageProgress, StagedRun, input,
 };
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -52,8 +55,8 @@ const ROUND_RETRY: RetryPolicy =
 #[derive(Debug, Clone)]
 pub(super) struct Background {
     tasks: Tasks,
-    /// The ids of their staged runs.
-    runs: Arc<Mutex<BTreeSet<String>>>,
+    /// Their namespace ids, by the ids of their staged runs.
+    runs: Arc<Mutex<BTreeMap<String, String>>>,
 }
 
 /// The work on one reset.
@@ -65,7 +68,8 @@ pub(super) struct Resetter {
     pub reset: Reset,
     /// The origin of the input that makes the reset take effect.
     pub origin: Option<Origin>,
-    pub chunk_events: usize,
+    /// The settings of the entity's namespace.
+    pub settings: Arc<Settings>,
     pub deadline: Instant,
     /// Names the staged run, once there is one.
     pub staged: Option<Stage>,
@@ -84,14 +88,15 @@ impl Background {
             return outcome;
         };
         let mut runs = self.runs.lock();
-        if runs.len() < BACKGROUND_RESETS_MAX && runs.insert(run_id.clone()) {
+        let namespace_id = &resetter.entity.namespace_id;
+        if has_room(&runs, namespace_id) && runs.insert(run_id.clone(), namespace_id.clone()).is_none() {
             let (runs, run_id) = (Arc::clone(&self.runs), run_id.clone());
             self.tasks.spawn(async move {
                 resetter.finish().await;
                 runs.lock().remove(&run_id);
             });
         }
-        let message = if runs.contains(&run_id) {
+        let message = if runs.contains_key(&run_id) {
             format!("the reset takes longer than this call, and continues by itself; its new run will be {run_id}")
         } else {
             "the reset takes longer than this call; repeat it, and it continues where it has stopped".into()
@@ -134,7 +139,7 @@ impl Resetter {
     async fn attempt(&mut self) -> Result<Reply> {
         let (history, entity) = (self.history.clone(), self.entity.clone());
         let request = self.reset.request.clone().unwrap_or_default();
-        let size = ChunkSize::of(self.chunk_events);
+        let size = ChunkSize::of(self.settings.core.chunk_events_max);
         let mut reader = Reader::open(&history, &entity, &request, size, self.deadline).await?;
         if let Some(staged) = self.staged.clone() {
             return self.in_stages(&request, reader, staged).await;
@@ -145,6 +150,7 @@ impl Resetter {
             reader.release();
             return self.send(Reset { runs, ..self.reset.clone() }).await;
         }
+        let first_bytes = chunk.bytes();
         drop(chunk);
         // Without histories, the input is aborted unless the reset is invalid or has already been done.
         match self.send(self.reset.clone()).await {
@@ -157,9 +163,23 @@ impl Resetter {
             execution.run_id.clone_from(&source_run_id);
         }
         let begin = Stage { source: source(&request, &source_run_id), source_run_id, ..Stage::default() };
-        let staged = Stage { run_id: self.router.call(&entity, begin.clone(), self.deadline).await?.run_id, ..begin };
+        let expected_bytes = i64::try_from(first_bytes + self.measure_rest(&mut reader).await?).unwrap_or(i64::MAX);
+        let begun = self.router.call(&entity, Stage { expected_bytes, ..begin.clone() }, self.deadline).await?;
+        let staged = Stage { run_id: begun.run_id, ..begin };
         self.staged = Some(staged.clone());
         self.in_stages(&request, reader, staged).await
+    }
+
+    /// Returns a lower bound for the bytes of the chunks that are still unread. It is exact if a storage quota could
+    /// hold them, and they can be read in a quarter of the remaining time.
+    async fn measure_rest(&self, reader: &mut Reader<'_>) -> Result<usize> {
+        let (quota, now, mut bytes) = (self.settings.quotas.stored_bytes_max, Instant::now(), 0);
+        let has_quota = quota != QuotaSettings::default().stored_bytes_max;
+        let until = now + self.deadline.saturating_duration_since(now) / 4;
+        while has_quota && bytes <= quota && !reader.is_at_end() && Instant::now() < until {
+            bytes += reader.read().await?.bytes();
+        }
+        Ok(bytes)
     }
 
     async fn in_stages(
@@ -177,7 +197,8 @@ impl Resetter {
         let until = self.deadline - RESPONSE_MARGIN.min(self.deadline.saturating_duration_since(Instant::now()) / 4);
         let outcome = timeout_at(until, self.stage_and_publish(request, &mut reader, &staged, progress)).await;
         match outcome.unwrap_or_else(|_| Err(deadline_exceeded())) {
-            Err(rejection) if !reply::is_transient(&rejection) && rejection.code != code::ABORTED => {
+            Err(rejection) if is_final(&rejection) => {
+                self.staged = None;
                 // If this fails too, the staged run expires.
                 drop(self.router.call(&self.entity, Stage { discard: true, ..staged }, self.deadline).await);
                 Err(rejection)
@@ -244,6 +265,16 @@ impl Resetter {
     }
 }
 
+/// Returns whether a namespace may add a reset to the background's `runs`. It gets half of what the others leave.
+fn has_room(runs: &BTreeMap<String, String>, namespace_id: &str) -> bool {
+    runs.values().filter(|id| *id == namespace_id).count() + runs.len() < BACKGROUND_RESETS_MAX
+}
+
+/// Returns whether a staged reset is given up. One that waited for room would keep its part from all other work.
+fn is_final(rejection: &Rejection) -> bool {
+    rejection.cause() == Cause::NoRoom || !(reply::is_transient(rejection) || rejection.code == code::ABORTED)
+}
+
 /// Hashes the parts of a request that determine the new run.
 fn source(request: &ResetWorkflowExecutionRequest, base_run_id: &str) -> u64 {
     let relevant = ResetWorkflowExecutionRequest {
@@ -253,4 +284,22 @@ fn source(request: &ResetWorkflowExecutionRequest, base_run_id: &str) -> u64 {
         ..request.clone()
     };
     xxhash_rust::xxh3::xxh3_64(&relevant.encode_to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namespace_gets_half_of_the_background_that_others_leave() {
+        let mut runs = BTreeMap::new();
+        let taken = ["a", "b", "c", "d", "e"].map(|namespace_id| {
+            let before = runs.len();
+            while has_room(&runs, namespace_id) {
+                runs.insert(runs.len().to_string(), namespace_id.to_owned());
+            }
+            runs.len() - before
+        });
+        assert_eq!(taken, [4, 2, 1, 1, 0]);
+    }
 }

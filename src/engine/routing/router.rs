@@ -58,6 +58,8 @@ pub struct Router {
     inner: Arc<Inner>,
     /// Identifies the batch job on whose behalf calls are made; 0 for none.
     batch_job: u64,
+    /// The workflow that the audit log names as the initiator of what the calls terminate or delete.
+    initiator: Option<Arc<EntityId>>,
 }
 
 #[derive(Debug)]
@@ -130,13 +132,22 @@ enum Attempt {
 impl Router {
     /// Creates the router of node `me`. `shards` are the node's own replicas.
     pub fn new(me: u64, meta: Meta, shards: Shards, peers: Peers) -> Self {
-        Self { inner: Arc::new(Inner { me, started: Instant::now(), meta, shards, peers }), batch_job: 0 }
+        Self {
+            inner: Arc::new(Inner { me, started: Instant::now(), meta, shards, peers }),
+            batch_job: 0,
+            initiator: None,
+        }
     }
 
     /// Returns a router whose calls change each workflow at most once for this batch job. A repeated operation is
     /// rejected with `ALREADY_EXISTS`.
     pub fn for_batch_job(&self, job_run_id: &str) -> Self {
-        Self { inner: Arc::clone(&self.inner), batch_job: xxhash_rust::xxh3::xxh3_64(job_run_id.as_bytes()).max(1) }
+        Self { batch_job: xxhash_rust::xxh3::xxh3_64(job_run_id.as_bytes()).max(1), ..self.clone() }
+    }
+
+    /// Returns a router whose terminations and deletions the audit log attributes to the workflow `initiator`.
+    pub fn initiated_by(&self, initiator: EntityId) -> Self {
+        Self { initiator: Some(Arc::new(initiator)), ..self.clone() }
     }
 
     /// Sends `request` to an entity and returns its reply.
@@ -170,13 +181,16 @@ impl Router {
         Ask::Input(Box::new(Input { kind: Some(input), origin: self.origin() }))
     }
 
-    /// Returns the batch job or the client on whose behalf the current call is made.
+    /// Returns the batch job, workflow or client on whose behalf the current call is made.
     pub(super) fn origin(&self) -> Option<Origin> {
-        match self.batch_job {
-            0 => {
+        match (self.batch_job, self.initiator.as_deref().cloned().map(Box::new)) {
+            (0, None) => {
                 super::principal::current().map(|principal| Origin { principal: Some(principal), ..Origin::default() })
             }
-            batch_job => Some(Origin { batch_job, ..Origin::default() }),
+            (batch_job, initiator) => {
+                let batch_condition = super::batch_condition::current();
+                Some(Origin { batch_job, batch_condition, initiator, ..Origin::default() })
+            }
         }
     }
 
@@ -563,6 +577,7 @@ fn local_outcome(outcome: std::result::Result<Reply, CallError>) -> Attempt {
             | CallError::StateTooLarge { .. }
             | CallError::NoRoom(_)
             | CallError::Quarantined(_)
+            | CallError::AuditFailed
             | CallError::StaleMetadata),
         ) => Attempt::Failed(shard_failure(&error)),
     }

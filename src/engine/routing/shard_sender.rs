@@ -63,7 +63,7 @@ impl ShardSender {
                 entity: entity.clone(),
                 reset: reset.clone(),
                 origin: input.origin.clone(),
-                chunk_events: self.dispatcher.dynamic().for_namespace(&entity.namespace).core.chunk_events_max,
+                settings: self.dispatcher.dynamic().for_namespace(&entity.namespace),
                 deadline,
                 staged: None,
             };

@@ -5,6 +5,7 @@
 //! counted by the shards that own them, which are asked until each slot is covered once. Brokers contribute only the
 //! pollers, because they forget queues when they move or run out of room. Nexus tasks come from the nodes on which they
 //! wait. A worker without a free slot does not poll, so it is known only from its heartbeats.
+//! A queue is reported to have no worker only if no recent poll or heartbeat can have been lost.
 //!
 //! A page begins after a name, so its position stays valid across splits and failovers.
 
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 use bristlecone_base::members::{ask_members, name_nodes};
 use bristlecone_base::retry::RetryPolicy;
+use bristlecone_machine::reply;
 use bristlecone_machine::time::{UnixNanos, nanos};
 use bristlecone_machine::versioning::version_or_empty;
 use bristlecone_proto::entity::SlotRange;
@@ -23,8 +25,10 @@ use bristlecone_proto::node::{
 };
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
+use bristlecone_query::{Filter, NO_WORKER, Probe, Value};
 use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::Slot;
+use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::errors::{overloaded, unavailable, unexpected_response};
@@ -33,6 +37,7 @@ use super::{NamespaceData, Result};
 use crate::matching::{Listing, sum_of_loads};
 use crate::metadata::slots;
 use crate::shard::scan_queues;
+use crate::visibility::{queue_of_value, waiting_value};
 
 /// The most lists that a node builds at once. Others wait.
 pub(super) const LISTS_MAX: usize = 4;
@@ -47,6 +52,10 @@ const BROKER_RETRY: RetryPolicy = RetryPolicy::constant("task_queue_list", Durat
 const BEHIND: UnixNanos = 60_000_000_000;
 /// A worker's heartbeat counts for this many nanoseconds. SDKs send one every minute, with the time of their own clock.
 const HEARTBEAT_VALIDITY: UnixNanos = 150_000_000_000;
+/// The most queues that are listed for a filter on [`NO_WORKER`].
+const FILTERED_QUEUES_MAX: usize = 10_000;
+/// If the filter names at most this many queues, only those are listed.
+const NAMED_QUEUES_MAX: usize = 4;
 
 impl NamespaceData {
     /// Returns a page of task queues, and the selection of the next page unless this is the last.
@@ -70,18 +79,54 @@ impl NamespaceData {
         fan_out(parts, SHARDS_AT_ONCE, |asked| self.queues_of_shard(asked, &selection, deadline), take).await?;
         self.queues_of_brokers(&selection, deadline).await?.into_iter().for_each(|page| listing.merge(page));
         let (QueuePage { mut queues, has_more, .. }, now) = (listing.into_page(), self.queues.wall());
-        if queues.iter().flat_map(|queue| queue.versions.values()).any(is_unserved) {
+        let mut knows_all_workers = false;
+        if queues.iter().flat_map(|queue| queue.versions.values()).any(is_unserved)
             // Without memory for the heartbeats, the list is still right about tasks and polls.
-            let heartbeats = self.workers.heartbeats(&selection.namespace_id).await.unwrap_or_default();
-            add_busy_workers(&mut queues, &heartbeats, now);
+            && let Ok(workers) = self.workers.list(&selection.namespace_id).await
+        {
+            add_busy_workers(&mut queues, &workers.heartbeats, now);
+            knows_all_workers = !workers.is_incomplete;
         }
         for queue in &mut queues {
-            summarize(queue, now);
+            summarize(queue, if knows_all_workers { State::NoWorker } else { State::Unknown }, now);
         }
         let after =
             |last: &ListedQueue| QueueSelection { after_name: last.name.clone(), after_kind: last.kind, ..selection };
         let next = queues.last().filter(|_| has_more).map(after);
         Ok((queues, next))
+    }
+
+    /// Resolves the tests of [`NO_WORKER`] in `filter` with the workers that are present now. Returns `None` if it has
+    /// no such test. A queue in an unknown state counts as served.
+    ///
+    /// # Errors
+    /// Those of [`NamespaceData::task_queues`], and `FAILED_PRECONDITION` if there are too many queues to list.
+    pub fn resolve_workers<'a>(
+        &'a self,
+        namespace_id: &'a str,
+        filter: &'a Filter,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Option<Filter>>> {
+        Box::pin(async move {
+            let probes = filter.probes_of(NO_WORKER);
+            if probes.is_empty() {
+                return Ok(None);
+            }
+            let (mut unserved, mut listed) = (Vec::new(), 0);
+            let mut selections = selections_for(namespace_id, &probes);
+            while let Some(selection) = selections.pop() {
+                if listed >= FILTERED_QUEUES_MAX {
+                    let text = format!("the namespace has too many task queues; compare {NO_WORKER} with one of them");
+                    return Err(reply::plain(reply::code::FAILED_PRECONDITION, text));
+                }
+                let (queues, next) = self.task_queues(selection, deadline).await?;
+                listed += queues.len();
+                unserved.extend(queues.iter().flat_map(unserved_versions));
+                selections
+                    .extend(next.filter(|next| next.name_prefix.is_empty() || next.name_prefix == next.after_name));
+            }
+            Ok(Some(filter.with_unserved(&unserved)))
+        })
     }
 
     async fn queues_of_shard(
@@ -164,6 +209,27 @@ impl NamespaceData {
     }
 }
 
+/// Returns the first pages of the lists that have the queues which `probes` ask for.
+fn selections_for(namespace_id: &str, probes: &[Probe]) -> Vec<QueueSelection> {
+    let all = QueueSelection { namespace_id: namespace_id.to_owned(), limit: 1_000, ..QueueSelection::default() };
+    let named = probes.iter().map(|probe| match probe {
+        // The entries of the exact name come first, one for each kind of task.
+        Probe::Is(Value::Text(value)) if probes.len() <= NAMED_QUEUES_MAX => {
+            let (_, name) = queue_of_value(value).filter(|(_, name)| !name.is_empty())?;
+            Some(QueueSelection { name_prefix: name.to_owned(), limit: 4, ..all.clone() })
+        }
+        _ => None,
+    });
+    named.collect::<Option<_>>().unwrap_or_else(|| vec![all])
+}
+
+/// Returns the entries of a queue for [`Filter::with_unserved`].
+fn unserved_versions(queue: &ListedQueue) -> Vec<(String, String)> {
+    let value = waiting_value(queue.kind(), &queue.name).filter(|_| queue.state() == State::NoWorker);
+    let versions = queue.versions.iter().filter(|(_, load)| is_unserved(load));
+    versions.filter_map(|(version, _)| Some((value.clone()?, version.clone()))).collect()
+}
+
 fn is_unserved(load: &QueueLoad) -> bool {
     load.backlog_count > 0 && load.pollers == 0
 }
@@ -199,11 +265,11 @@ fn add_busy_workers(queues: &mut [ListedQueue], heartbeats: &[WorkerHeartbeat], 
     }
 }
 
-/// Sets the total and the state of a queue from its versions.
-fn summarize(queue: &mut ListedQueue, now: UnixNanos) {
+/// Sets the total and the state of a queue from its versions. It gets `unserved` if one of them has no known worker.
+fn summarize(queue: &mut ListedQueue, unserved: State, now: UnixNanos) {
     let total = sum_of_loads(queue.versions.values());
     queue.set_state(if queue.versions.values().any(is_unserved) {
-        State::NoWorker
+        unserved
     } else if total.oldest_task_time.is_some_and(|oldest| now.saturating_sub(nanos(&oldest)) >= BEHIND) {
         State::Behind
     } else if total.pollers > 0 {

@@ -1,6 +1,9 @@
 //! Workflow updates and resets, which combine an entity call with history reads.
 
-use bristlecone_machine::{Limits, reply};
+use std::sync::Arc;
+
+use bristlecone_base::config::Settings;
+use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, Reset, UpdateStatus, UpdateWithStart};
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{Reference, RequestIdReference};
 use bristlecone_proto::temporal::api::common::v1::{Link, WorkflowExecution, link};
@@ -9,8 +12,8 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::update::v1::{Outcome, UpdateRef, outcome};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ExecuteMultiOperationResponse, PollWorkflowExecutionUpdateRequest, PollWorkflowExecutionUpdateResponse,
-    ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse, UpdateWorkflowExecutionRequest,
-    UpdateWorkflowExecutionResponse, execute_multi_operation_response,
+    ResetWorkflowExecutionResponse, UpdateWorkflowExecutionRequest, UpdateWorkflowExecutionResponse,
+    execute_multi_operation_response,
 };
 use bristlecone_storage::runtime::Tasks;
 use tokio::time::Instant;
@@ -125,23 +128,24 @@ impl WorkflowClient {
 
     /// Resets a workflow, in as many steps as the size of its histories requires. If that outlasts the deadline, the
     /// reset continues in the background. A repeated request continues where an interrupted one has stopped.
+    /// `reset` has no histories yet, and `settings` are those of the namespace.
     ///
     /// # Errors
     /// Fails as [`Router::call`] does, or with `UNAVAILABLE` if the history outruns each of ten attempts.
     pub async fn reset_workflow(
         &self,
         entity: &EntityId,
-        request: ResetWorkflowExecutionRequest,
-        limits: &Limits,
+        reset: Reset,
+        settings: Arc<Settings>,
         deadline: Instant,
     ) -> Result<ResetWorkflowExecutionResponse> {
         let resetter = Resetter {
             router: self.router.clone(),
             history: self.history.clone(),
             entity: entity.clone(),
-            reset: Reset { request: Some(request), ..Reset::default() },
+            reset,
             origin: self.router.origin(),
-            chunk_events: limits.chunk_events_max,
+            settings,
             deadline,
             staged: None,
         };

@@ -498,6 +498,7 @@ impl Actor {
         for offer in offers {
             self.offer(offer);
         }
+        self.report_spilled();
         let evicted = self.backlog.take_announcement();
         if !evicted.is_empty() {
             self.ctx.queues.announce_evicted(&evicted);
@@ -518,6 +519,13 @@ impl Actor {
             self.refresh_permits();
         }
         self.count_permits(wanted.counts);
+        if !wanted.queues.is_empty() {
+            // A broker requests a queue when its limit is removed.
+            self.backlog.set_limits(self.ctx.meta.borrow().concurrency_limits());
+        }
+        for request in wanted.spills {
+            self.backlog.on_spill_request(request);
+        }
         for (selection, respond) in wanted.lists {
             // The caller may have stopped waiting.
             drop(respond.send(self.backlog.list(selection, self.slots.clone())));

@@ -12,8 +12,9 @@
 //! Each offer names the deployment version that the task goes to. When the routing changes, [`Backlog::reroute`] offers
 //! the affected tasks again. No row is rewritten.
 //!
-//! A queue with a concurrency limit offers all of its priorities at once, and gives keys with many tasks their own
-//! flows. Otherwise the tasks of a key that is at its limit would keep those of other keys from reaching the broker.
+//! A queue with a concurrency limit offers all of its priorities at once, and spills the flows of keys that are at their
+//! limit. A queue with a rate limit per key also offers all priorities, and gives keys with many tasks their own flows.
+//! Otherwise the tasks that cannot start would keep those of other keys from reaching the broker.
 //!
 //! Each offer also reports the queue's backlog, by the version that its tasks go to. The broker subtracts the tasks
 //! that it dispatches. If others vanish, for example with their workflow, the backlog is reported without any task.
@@ -26,6 +27,7 @@ mod level;
 mod list;
 mod read;
 mod recover;
+mod spill;
 #[cfg(test)]
 mod tests;
 
@@ -38,7 +40,7 @@ use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::time::{UnixNanos, timestamp};
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::entity::EntityId;
-use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, QueueKey, VersionBacklog};
+use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, QueueKey, SpilledFlow, TaskKind, VersionBacklog};
 use bristlecone_proto::record;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::compute;
@@ -47,7 +49,7 @@ use level::Level;
 use tokio::time::Instant;
 
 use super::rows::task_kind;
-use crate::matching::{LEVEL_DEFAULT, OFFERED_PER_QUEUE_MAX, TaskIdentity};
+use crate::matching::{LEVEL_DEFAULT, OFFERED_PER_QUEUE_MAX, TaskIdentity, rate_of};
 use crate::metadata::MetaView;
 use crate::metadata::concurrency::ConcurrencyLimits;
 pub use list::{WaitingQueues, scan_queues};
@@ -93,6 +95,17 @@ pub struct Backlog {
     recovery: Option<Recovery>,
     /// Whether the next announcement must name every namespace.
     announces_all: bool,
+    /// See [`Backlog::take_spill_changes`].
+    spill_changes: Vec<(QueueKey, Vec<SpilledFlow>)>,
+    /// The sum of [`Queue::spilled_bytes`].
+    spilled_bytes: usize,
+}
+
+/// The limits that may stop the tasks of some fairness keys of a queue, and not those of others.
+#[derive(Debug, Clone, Copy, Default)]
+struct KeyLimits {
+    has_concurrency_limit: bool,
+    has_rate_limit: bool,
 }
 
 /// What a round sends for each queue.
@@ -114,6 +127,12 @@ struct Queue {
     needs_digest: bool,
     /// The number of tasks that the broker believes to wait here.
     reported: u64,
+    /// Whether the broker believes that the queue is crowded.
+    is_reported_crowded: bool,
+    /// Whether the next offer must be sent even without tasks, because the broker knows spilled ones only by number.
+    needs_report: bool,
+    /// The size of its spilled flows in bytes, as of the last [`Backlog::take_work`].
+    spilled_bytes: usize,
     /// The value of [`Backlog::uses`] when the queue was last used.
     used: u64,
     /// Its estimated size in bytes, unless it has changed since that was measured.
@@ -262,6 +281,7 @@ impl Backlog {
         if !std::mem::replace(&mut queue.is_changed, true) {
             self.changed.push(key.clone());
         }
+        queue.needs_report = queue.has_spilled_flows();
         // A digest would make the broker drop the tasks that are not in memory here. Sticky tasks are offered again, so
         // that the broker reports them if their worker has gone.
         let has_sticky = || queue.levels.values().flat_map(|level| level.offered()).any(|(_, task, _)| task.sticky);
@@ -333,22 +353,27 @@ impl Backlog {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             queue.is_changed = false;
             queue.levels.retain(|_, level| !level.is_empty());
-            offers.extend(queue.offer(&key, group_id, self.limits.of_queue(&key).is_some()));
-            if queue.levels.is_empty() {
-                // Keep a reloaded queue even when it is empty, or each new task would trigger another reload.
-                if !queue.awaits_reload && (queue.is_partial || !self.evicted.may_contain(&key)) {
-                    self.queues.remove(&key);
-                }
-                continue;
+            let has_concurrency_limit = self.limits.of_queue(&key).is_some();
+            for level in queue.levels.values_mut() {
+                if has_concurrency_limit { level.spill_requested() } else { level.recall_all() }
             }
-            for (level_key, level) in &mut queue.levels {
-                let ramp_percentage = level.ramp_percentage();
-                refills.extend(level.begin_reading().map(|flows| Refill {
-                    queue: key.clone(),
-                    level: level_key.clone(),
-                    ramp_percentage,
-                    flows,
-                }));
+            let limits = KeyLimits { has_concurrency_limit, has_rate_limit: has_key_rate_limit(&self.meta, &key) };
+            offers.extend(queue.offer(&key, group_id, limits));
+            let mut changes = Vec::new();
+            queue.take_spill_changes(&mut changes);
+            refills.extend(queue.begin_reading(&key));
+            // These are the recalls that need no read.
+            queue.take_spill_changes(&mut changes);
+            self.spilled_bytes -= queue.spilled_bytes;
+            queue.spilled_bytes = queue.levels.values().map(|level| level.spilled_bytes()).sum();
+            self.spilled_bytes += queue.spilled_bytes;
+            // Keep a reloaded queue even when it is empty, or each new task would trigger another reload.
+            if queue.levels.is_empty() && !queue.awaits_reload && (queue.is_partial || !self.evicted.may_contain(&key))
+            {
+                self.queues.remove(&key);
+            }
+            if !changes.is_empty() {
+                self.spill_changes.push((key, changes));
             }
         }
         self.reads += refills.len();
@@ -369,7 +394,7 @@ impl Backlog {
             let Some(queue) = self.queues.get_mut(key) else { continue };
             queue.levels.retain(|_, level| !level.is_empty());
             if queue.levels.values().any(|level| level.has_grown()) {
-                offers.extend(queue.offer(key, group_id, false));
+                offers.extend(queue.offer(key, group_id, KeyLimits::default()));
             }
         }
         offers
@@ -379,10 +404,11 @@ impl Backlog {
     pub fn refilled(&mut self, refill: Refill) {
         self.reads = self.reads.saturating_sub(1);
         let found = refill.flows.values().flat_map(|wanted| wanted.found.values());
-        self.share.grow(found.map(level::added_bytes).sum());
+        let recalled = refill.recalls.iter().flat_map(|recall| &recall.found).flat_map(BTreeMap::values);
+        self.share.grow(found.chain(recalled).map(level::added_bytes).sum());
         let route = route(&self.meta, &refill.queue, &refill.level);
         let level = self.level(refill.queue, refill.level);
-        level.end_reading(refill.flows);
+        level.end_reading(refill.flows, refill.recalls);
         if level.reroute(route) {
             level.withdraw();
         }
@@ -418,7 +444,8 @@ impl Backlog {
 impl Queue {
     /// Builds an offer with the tasks that fit the offer window. If none fit but the backlog has changed or a digest
     /// is due, the offer carries no tasks.
-    fn offer(&mut self, key: &QueueKey, group_id: u64, is_limited: bool) -> Option<Offer> {
+    fn offer(&mut self, key: &QueueKey, group_id: u64, limits: KeyLimits) -> Option<Offer> {
+        let is_limited = limits.has_concurrency_limit || limits.has_rate_limit;
         let mut tasks = Vec::new();
         for is_ramped in [false, true] {
             // The key version that has a more urgent task outside the window.
@@ -429,9 +456,10 @@ impl Queue {
                 }
                 loop {
                     level.offer(is_ramped, |position, task, target| {
-                        tasks.push(offered(&key.namespace_id, level_key, position, task, target));
+                        let task = offered(&key.namespace_id, level_key, position, task, target);
+                        tasks.push(OfferedTask { is_ramped, ..task });
                     });
-                    if !(is_limited && level.separate_crowding_key(is_ramped)) {
+                    if !(limits.has_rate_limit && level.separate_crowding_key(is_ramped)) {
                         break;
                     }
                     self.weight = None;
@@ -441,12 +469,24 @@ impl Queue {
         }
         let digest = if std::mem::take(&mut self.needs_digest) { self.digest() } else { Vec::new() };
         let has_grown = self.levels.values().any(|level| level.has_grown());
-        if tasks.is_empty() && digest.is_empty() && !has_grown && !self.has_shrunk() {
+        let is_crowded = limits.has_concurrency_limit && self.levels.values().any(|level| level.is_crowded());
+        let was_crowded = std::mem::replace(&mut self.is_reported_crowded, is_crowded);
+        let needs_report = std::mem::take(&mut self.needs_report) || is_crowded != was_crowded;
+        if tasks.is_empty() && digest.is_empty() && !needs_report && !has_grown && !self.has_shrunk() {
             return None;
         }
-        let mut offer = Offer { queue: Some(key.clone()), group_id, tasks, digest, ..Offer::default() };
+        let mut offer = Offer { queue: Some(key.clone()), group_id, tasks, digest, is_crowded, ..Offer::default() };
         self.report(&mut offer);
         Some(offer)
+    }
+
+    /// Starts the reads that its levels need.
+    fn begin_reading(&mut self, key: &QueueKey) -> impl Iterator<Item = Refill> {
+        self.levels.iter_mut().filter_map(|(level_key, level)| {
+            let (flows, recalls) = level.begin_reading()?;
+            let ramp_percentage = level.ramp_percentage();
+            Some(Refill { queue: key.clone(), level: level_key.clone(), ramp_percentage, flows, recalls })
+        })
     }
 
     /// Returns whether fewer tasks wait than the broker believes. Those that were evicted still wait.
@@ -472,6 +512,7 @@ impl Queue {
         }
         self.reported = sums.values().map(|backlog| backlog.count).sum();
         offer.is_backlog_by_target = true;
+        offer.has_spilled_flows = self.has_spilled_flows();
         for ((version, priority), backlog) in sums {
             if version.is_empty() {
                 offer.backlog.insert(priority, backlog);
@@ -519,6 +560,14 @@ fn locate(namespace_id: &str, key: &TaskKey) -> (QueueKey, LevelKey) {
     let kind = task_kind(key.kind).into();
     let queue = QueueKey { namespace_id: namespace_id.to_string(), name: key.queue.clone(), kind };
     (queue, LevelKey { version: key.version.clone(), priority: key.priority })
+}
+
+fn has_key_rate_limit(meta: &MetaView, queue: &QueueKey) -> bool {
+    queue.kind() == TaskKind::Activity
+        && !meta.queue_configs().is_empty()
+        && meta
+            .queue_config(queue)
+            .is_some_and(|config| rate_of(config.fairness_keys_rate_limit_default.as_ref()).is_some())
 }
 
 fn route(meta: &MetaView, queue: &QueueKey, level: &LevelKey) -> Route {

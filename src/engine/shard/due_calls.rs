@@ -256,6 +256,14 @@ impl OpenCircuits {
         self.0.lock().get(destination).copied().filter(|until| *until > Instant::now())
     }
 
+    /// Returns the names of up to `max` destinations of a namespace whose breakers are open.
+    pub fn names(&self, namespace_id: &str, max: usize) -> Vec<String> {
+        let (open, now) = (self.0.lock(), Instant::now());
+        let own =
+            open.range(Destination::new(namespace_id, "")..).take_while(|(it, _)| &*it.namespace_id == namespace_id);
+        own.filter(|(_, until)| **until > now).take(max).map(|(it, _)| it.name.to_string()).collect()
+    }
+
     /// Returns the number of open breakers.
     pub fn count(&self) -> usize {
         let now = Instant::now();

@@ -15,6 +15,7 @@ use std::cell::Cell;
 
 use bristlecone_base::proto_json;
 use bristlecone_machine::context::{Namespace, NamespaceLookup};
+use bristlecone_machine::time::RealTime;
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::node::{QueueKey, TaskKind};
 use bristlecone_proto::record::ConcurrencyLimit;
@@ -52,6 +53,10 @@ impl NamespaceLookup for Lookup<'_> {
             self.note_missing();
         }
         id
+    }
+
+    fn timeouts_postponed_until(&self, namespace_id: &str, now: RealTime) -> Option<RealTime> {
+        self.view.timeouts_postponed_until(namespace_id, now)
     }
 
     fn by_id(&self, id: &str) -> Option<&Namespace> {

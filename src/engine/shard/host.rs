@@ -57,6 +57,7 @@ pub(super) fn new(
         reoffer: Arc::clone(&reoffer),
         split: Arc::clone(&split),
         skips_time: ctx.test_clock.is_some(),
+        open_circuits: Arc::clone(&ctx.open_circuits),
         leads: leading,
         stop: Arc::new(stopping),
         pauses: Arc::default(),
@@ -186,7 +187,7 @@ impl Host {
             EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader | EpochEndReason::Held => {
                 CallError::NotLeader { hint: self.group.leadership().borrow().leader }
             }
-            EpochEndReason::Split => CallError::NotLeader { hint: None },
+            EpochEndReason::Split | EpochEndReason::Audit => CallError::NotLeader { hint: None },
             EpochEndReason::Unknown | EpochEndReason::Storage => CallError::Unknown,
         };
         // After a completed hand-over, only those starts are left that cannot be persisted.

@@ -14,6 +14,7 @@
 //! Callers are told that the outcome is unknown, and a new epoch begins if this node still leads.
 
 mod actor;
+pub mod audit;
 mod background;
 mod backlog;
 mod backpressure;
@@ -67,7 +68,9 @@ use std::time::Duration;
 use bristlecone_machine::input::Properties;
 use bristlecone_proto::entity::{EntityId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, CountPermits, QueueKey, QueueSelection, Undelivered};
+use bristlecone_proto::node::{
+    AwaitHistory, Claim, ClaimResult, CountPermits, QueueKey, QueueSelection, SpillRequest, Undelivered,
+};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_raft::Group;
@@ -176,6 +179,9 @@ pub enum CallError {
     /// Not executed: the result depends on metadata that may be stale.
     #[error("the shard's leader cannot confirm that its copy of the cluster's metadata is current; retry")]
     StaleMetadata,
+    /// Not executed: the call would terminate or delete something, and that cannot be recorded.
+    #[error("the shard's leader cannot write its audit log, so it terminates and deletes nothing")]
+    AuditFailed,
 }
 
 /// The services shared by all shards of a node.
@@ -209,6 +215,8 @@ pub struct ShardContext {
     pub memory: Arc<Budget>,
     /// Decides which steps may add to the disks.
     pub quotas: Arc<Quotas>,
+    /// Records terminations and deletions. `None` if the node has no audit log.
+    pub audit: Option<Arc<dyn audit::RemovalLog>>,
     /// Receives failed reads of `store`.
     pub read_failures: ReadFailures,
     /// Records commits and runs for the live charts.
@@ -218,7 +226,7 @@ pub struct ShardContext {
     /// Gives the outbound job the due calls of each epoch that begins.
     pub outbound: mpsc::UnboundedSender<CallEpoch>,
     /// The destinations to which this node sends no calls for now.
-    pub open_circuits: OpenCircuits,
+    pub open_circuits: Arc<OpenCircuits>,
     /// The event batches from which fan-outs take their inputs.
     pub wide_batches: WideBatches,
     /// Aligns the commits of this node's shards.
@@ -257,6 +265,8 @@ impl ShardContext {
 pub struct Shard {
     /// The shard's Raft group.
     pub group: Group,
+    /// The node's open circuit breakers, which hold back the shard's calls.
+    pub(crate) open_circuits: Arc<OpenCircuits>,
     mailbox: Mailbox,
     memory: Arc<Budget>,
     store: Arc<dyn StateStore>,
@@ -512,6 +522,12 @@ impl LocalShards for Shards {
             if permits::is_asked_to_count(request, *group_id) && *shard.leads.borrow() {
                 shard.reoffer.request_count(request);
             }
+        }
+    }
+
+    fn spill(&self, request: SpillRequest) {
+        if let Some(shard) = self.by_group.read().get(&request.group_id).filter(|shard| *shard.leads.borrow()) {
+            shard.reoffer.request_spill(request);
         }
     }
 

@@ -3,7 +3,7 @@
 //! # Contract
 //! An outbox row remains until its sender has applied the reply. Each (sender, receiver) pair has one message in flight
 //! at a time. Failed deliveries are retried indefinitely with exponential backoff, and the receiver deduplicates them
-//! with a receipt.
+//! with a receipt. The retries end when the row is changed or deleted, as when its sender withdraws it.
 //!
 //! | Crash after | Stored state | Recovery |
 //! |---|---|---|
@@ -15,17 +15,20 @@
 //! applied after the receipt is deleted. Each attempt therefore expires a fixed time after its sender last confirmed
 //! its leadership. After the row is deleted, the receipt is kept for longer than that time.
 
+mod blocked;
 mod recover;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::memory::{Budget, Charge, Tenant, weigh};
 use bristlecone_base::prometheus::Operation;
 use bristlecone_base::retry::RetryPolicy;
+use bristlecone_machine::{is_newly_blocked, needs_redelivery, reply};
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, Send, input};
 use bristlecone_raft::{Epoch, Group, ReadError};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
@@ -36,6 +39,7 @@ use super::clock::nanos;
 use super::mailbox::{Mailbox, ShardMessage};
 use super::start_rate::StartRateLimiter;
 use super::{EntityKey, ShardContext, start_rate};
+use blocked::BlockedReports;
 pub use recover::OutboxPage;
 use recover::Recovery;
 #[cfg(test)]
@@ -67,20 +71,38 @@ pub struct Outbox {
     ready: Vec<(EntityKey, EntityKey)>,
     /// The memory charge of each row, by sender and sequence.
     charges: HashMap<(EntityKey, u64), Charge>,
+    /// Keeps the [`DeliveryToken`] of each row in flight valid.
+    deliveries: HashMap<(EntityKey, u64), Arc<()>>,
     start_rate: StartRateLimiter,
     /// `None` once the rows of earlier epochs have been read.
     recovery: Option<Recovery>,
 }
 
+/// Lets a delivery task make attempts, until its row is changed, deleted or sent again.
+#[derive(Debug)]
+pub struct DeliveryToken(Weak<()>);
+
+impl DeliveryToken {
+    fn is_valid(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+}
+
 impl Outbox {
-    /// Queues the message of a newly written row. Ignores a row that is already queued.
+    /// Queues the message of a newly written row. If the row is already queued, replaces it if its state has changed.
     pub fn added(&mut self, sender: &EntityKey, sequence: u64, send: Send) {
         let Some(target) = &send.target else { return };
         let pair = (sender.clone(), EntityKey::of(target));
+        let queue = self.pairs.entry(pair.clone()).or_default();
         if self.targets.insert((sender.clone(), sequence), pair.1.clone()).is_some() {
+            let found = queue.iter_mut().enumerate().find(|(_, (known, _))| *known == sequence);
+            if let Some((at, (_, queued))) = found.filter(|(_, (_, queued))| queued.state != send.state) {
+                *queued = send;
+                self.deliveries.remove(&(sender.clone(), sequence));
+                self.ready.extend((at == 0).then_some(pair));
+            }
             return;
         }
-        let queue = self.pairs.entry(pair.clone()).or_default();
         queue.push_back((sequence, send));
         if queue.len() == 1 {
             self.ready.push(pair);
@@ -92,6 +114,7 @@ impl Outbox {
         if let Some(recovery) = &mut self.recovery {
             recovery.on_deleted(sender, sequence);
         }
+        self.deliveries.remove(&(sender.clone(), sequence));
         let pair = (sender.clone(), self.targets.remove(&(sender.clone(), sequence))?);
         let queue = self.pairs.get_mut(&pair)?;
         let at = queue.iter().position(|(known, _)| *known == sequence)?;
@@ -138,8 +161,20 @@ impl Outbox {
     ) -> Vec<start_rate::Row> {
         let rows = self.take_ready();
         let rate_of = |namespace: &str| config.for_namespace(namespace).core.schedule_starts_per_second;
-        let exists = |(sender, sequence, _): &start_rate::Row| self.targets.contains_key(&(sender.clone(), *sequence));
+        let exists = |(sender, sequence, send): &start_rate::Row| {
+            let target = self.targets.get(&(sender.clone(), *sequence));
+            let head = target.and_then(|target| self.pairs.get(&(sender.clone(), target.clone()))?.front());
+            head.is_some_and(|(known, queued)| known == sequence && queued.state == send.state)
+        };
         self.start_rate.admit(rows, (slots, now), rate_of, exists)
+    }
+
+    /// Returns the token for a new task that delivers a row, and stops the row's earlier task.
+    pub fn begin_delivery(&mut self, sender: &EntityKey, sequence: u64) -> DeliveryToken {
+        let owner = Arc::new(());
+        let token = DeliveryToken(Arc::downgrade(&owner));
+        self.deliveries.insert((sender.clone(), sequence), owner);
+        token
     }
 
     /// Returns when [`Outbox::take_sendable`] must be called again for starts that were held back.
@@ -197,11 +232,11 @@ impl Sender {
     }
 }
 
-/// Sends one message until it gets a reply, then puts the reply into the sender's mailbox.
-pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Send) {
-    let (Some(target), Some(mut input)) = (send.target, send.input) else { return };
-    input.origin = Some(Origin { sender: Some(sender.clone()), sequence, ..Origin::default() });
-    let Some(reply) = attempt(&mut from, &target, input).await else { return };
+/// Sends one message until it gets a reply or becomes blocked, then puts the reply into the sender's mailbox.
+pub async fn deliver(mut from: Sender, token: DeliveryToken, sender: EntityId, sequence: u64, send: Send) {
+    let origin = Origin { sender: Some(sender.clone()), sequence, ..Origin::default() };
+    let reports = BlockedReports::new(&sender, &send.run_id, sequence);
+    let Some(reply) = attempt(&mut from, &token, &send, origin, reports).await else { return };
     let answer = OutboxReply { sequence, run_id: send.run_id, reply: Some(reply.into()) };
     let mut message = ShardMessage::one_way(sender, input::Kind::OutboxReply(answer));
     while let Err(back) = from.mailbox.push(message) {
@@ -222,33 +257,69 @@ pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, tar
     drop(Box::pin(FORGET_RETRY.begin().run(send, |_| true)).await);
 }
 
-async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Option<Reply> {
+async fn attempt(
+    from: &mut Sender,
+    token: &DeliveryToken,
+    send: &Send,
+    origin: Origin,
+    mut reports: BlockedReports<'_>,
+) -> Option<Reply> {
     const OPERATION: &str = "TransferActiveTaskSend";
     let (sends, first_began) = (Operation::task(OPERATION), Instant::now());
+    let (target, kind) = (send.target.as_ref()?, &send.input.as_ref()?.kind);
     let mut attempts = 0u32;
     loop {
-        let valid_until = from.valid_until().await?;
-        if let Some(origin) = &mut input.origin {
-            origin.valid_until = valid_until;
-        }
+        let valid_until = from.valid_until().await.filter(|_| token.is_valid())?;
+        let input = Input { kind: kind.clone(), origin: Some(Origin { valid_until, ..origin.clone() }) };
         let began = Instant::now();
-        let reply = from.ctx.cluster.deliver(target, input.clone(), began + ATTEMPT_TIMEOUT).await.ok();
-        let reply = reply.filter(|reply| !bristlecone_machine::needs_redelivery(reply));
-        sends.record(began.elapsed(), reply.is_none());
+        let (reply, is_final) = match from.ctx.cluster.deliver(target, input, began + ATTEMPT_TIMEOUT).await {
+            Ok(reply) if !needs_redelivery(&reply) => (reply, true),
+            Ok(reply) => (reply, false),
+            Err(rejection) => (reply::rejected(rejection), false),
+        };
+        sends.record(began.elapsed(), !is_final);
         attempts = attempts.saturating_add(1);
-        if let Some(reply) = reply {
+        if is_final {
             let labels = [("operation", OPERATION), ("service_name", "history")];
             metrics::histogram!("task_latency", &labels).record(first_began.elapsed());
             metrics::histogram!("task_attempt", &labels).record(attempts);
             return Some(reply);
         }
+        if let Some(ReplyKind::Rejected(rejection)) = &reply.kind {
+            reports.failed(rejection, &from.mailbox);
+        }
         tokio::time::sleep(RETRY.pause_after(attempts)).await;
+        // This comes after the pause, because the message is resent at once if the sender fails to record it.
+        if matches!(&reply.kind, Some(ReplyKind::Rejected(rejection)) if is_newly_blocked(send, rejection)) {
+            return Some(reply);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::entity::send::State;
+
     use super::*;
+
+    #[test]
+    fn a_delivery_stops_when_its_row_is_withdrawn_or_deleted() {
+        let (sender, mut outbox) = (EntityKey::new("n", "schedule"), Outbox::default());
+        let send = Send { target: Some(EntityKey::new("n", "workflow").to_id()), ..Send::default() };
+        outbox.added(&sender, 1, send.clone());
+        assert_eq!(outbox.take_ready().len(), 1);
+        let first = outbox.begin_delivery(&sender, 1);
+        outbox.added(&sender, 1, send.clone());
+        assert!(first.is_valid() && outbox.take_ready().is_empty(), "the row has not changed");
+
+        let withdrawn = Send { state: State::Withdrawn.into(), ..send };
+        outbox.added(&sender, 1, withdrawn.clone());
+        assert!(!first.is_valid());
+        assert_eq!(outbox.take_ready(), [(sender.clone(), 1, withdrawn)]);
+        let second = outbox.begin_delivery(&sender, 1);
+        outbox.removed(&sender, 1);
+        assert!(!second.is_valid());
+    }
 
     #[test]
     fn resends_a_row_that_outlives_its_reply() {

@@ -8,6 +8,7 @@ use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::record::Visibility;
 use bristlecone_storage::state::BatchBuilder;
 
+use super::audit::Removal;
 use super::delivery::Delivery;
 use super::due_calls::NewCall;
 use super::due_runs::DueChange;
@@ -45,6 +46,10 @@ pub struct Effects {
     pub metrics: BatchMetrics,
     /// The runs that the batch starts and closes.
     pub runs: RunCounts,
+    /// The terminations and deletions that must be in the audit log before the batch is proposed.
+    pub audited: Vec<Removal>,
+    /// Those that the audit log only counts.
+    pub counted: Vec<Removal>,
 }
 
 /// An action that must wait until its batch has committed.
@@ -128,6 +133,14 @@ impl PendingBatch {
     /// Records that the batch writes a visibility record.
     pub fn record_written(&mut self, run: &Visibility) {
         self.effects.closed.add(run);
+    }
+
+    /// Records that the batch terminates or deletes runs or schedules.
+    pub fn record_removals(&mut self, removals: Vec<Removal>) {
+        for removal in removals {
+            let list = if removal.is_only_counted() { &mut self.effects.counted } else { &mut self.effects.audited };
+            list.push(removal);
+        }
     }
 
     /// Adds a step's metrics.

@@ -17,7 +17,7 @@ use std::ops::ControlFlow;
 
 use bristlecone_machine::Row;
 use bristlecone_proto::Message;
-use bristlecone_proto::node::{CountPermits, PermitReport, QueueKey, Ticket};
+use bristlecone_proto::node::{CountPermits, PermitReport, QueueKey, SpilledFlow, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{ConcurrencyLimit, LimitOwner, Permit};
 use bristlecone_storage::planted;
@@ -75,6 +75,7 @@ struct Stream {
     sequence: u64,
     keys: BTreeSet<String>,
     tickets: Vec<u64>,
+    spilled: Vec<SpilledFlow>,
 }
 
 impl Permits {
@@ -190,6 +191,14 @@ impl Permits {
         }
     }
 
+    /// Adds flows that were spilled or recalled to a queue's next report.
+    pub fn report_spilled(&mut self, id: LimitedQueue, mut flows: Vec<SpilledFlow>) {
+        if let Some(stream) = self.queues.get_mut(&id).and_then(|queue| queue.stream.as_mut()) {
+            stream.spilled.append(&mut flows);
+            self.changed.insert(id);
+        }
+    }
+
     /// Schedules a report for every queue, to its owner and to its current broker. This reveals lost reports, a new
     /// leader and a change of owner.
     pub fn announce(&mut self, broker_of: impl Fn(&QueueKey) -> u64) {
@@ -230,6 +239,7 @@ impl Permits {
                 stream.sequence += 1;
                 report.sequence = stream.sequence;
                 report.tickets = std::mem::take(&mut stream.tickets);
+                report.spilled = std::mem::take(&mut stream.spilled);
                 for key in std::mem::take(&mut stream.keys) {
                     let count = running.get(&key).copied().unwrap_or(0);
                     report.running.insert(key, count);

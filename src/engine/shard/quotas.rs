@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_base::config::{DynamicConfig, QuotaSettings};
@@ -26,10 +26,10 @@ use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, Resour
 use bristlecone_storage::state::keys::{self, Key, Slot, UsageRow};
 use bristlecone_storage::state::{Direction, Error, Read};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::metadata::{NamespaceEntry, slots};
+use crate::metadata::{MetaView, NamespaceEntry, slots};
 
 /// A change is reported at once if this many like it would use up the quota.
 const URGENT_ONE_IN: i64 = 64;
@@ -45,7 +45,7 @@ pub type UsageById = BTreeMap<String, Usage>;
 /// What a step does to its namespace's usage, which decides how long it is accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Work {
-    /// A new run or schedule, or a large signal or termination.
+    /// A new run or schedule, any part of a staged run, or a large signal or termination.
     New,
     /// The progress of a run, including its children.
     Running,
@@ -58,14 +58,16 @@ pub enum Work {
 pub enum NoRoom {
     /// The quota of stored bytes.
     #[error(
-        "the namespace stores {used} bytes, and its quota bristlecone.maxStoredBytes is {max}; delete workflows, \
-         shorten the retention, or raise the quota"
+        "the namespace stores {used} bytes, and its quota bristlecone.maxStoredBytes is {max}; this needs {needed} \
+         more, so delete workflows, shorten the retention, or raise the quota"
     )]
     StoredBytes {
         /// The namespace's usage.
         used: i64,
         /// Its quota.
         max: i64,
+        /// What the operation would add.
+        needed: i64,
     },
     /// The quota of open runs.
     #[error(
@@ -109,7 +111,7 @@ impl From<&NoRoom> for Rejection {
             NoRoom::OpenRuns { .. } => (Cause::ConcurrentLimit, Scope::Namespace),
             NoRoom::Disk => (Cause::PersistenceStorageLimit, Scope::System),
         };
-        reply::exhausted(cause, scope, error.to_string())
+        Self { cause: reply::Cause::NoRoom.into(), ..reply::exhausted(cause, scope, error.to_string()) }
     }
 }
 
@@ -119,6 +121,7 @@ pub struct Quotas {
     dynamic: Arc<DynamicConfig>,
     state: Mutex<State>,
     urgent: Notify,
+    meta: OnceLock<watch::Receiver<Arc<MetaView>>>,
 }
 
 #[derive(Debug, Default)]
@@ -168,13 +171,31 @@ pub struct ShardQuotas {
 impl Quotas {
     /// Creates a table that knows of no usage yet.
     pub fn new(dynamic: Arc<DynamicConfig>) -> Self {
-        Self { dynamic, state: Mutex::default(), urgent: Notify::new() }
+        Self { dynamic, state: Mutex::default(), urgent: Notify::new(), meta: OnceLock::new() }
     }
 
-    /// Returns a namespace's usage in all shards, and its quotas.
+    /// Makes the [namesakes](MetaView::namesakes) in `meta` share their quotas.
+    pub fn follow(&self, meta: watch::Receiver<Arc<MetaView>>) {
+        self.meta.get_or_init(|| meta);
+    }
+
+    /// Returns the usage that counts against a namespace's quotas.
+    fn used(&self, totals: &UsageById, namespace_id: &str) -> Usage {
+        let of = |id: &str| totals.get(id).copied().unwrap_or_default();
+        let Some(meta) = self.meta.get() else { return of(namespace_id) };
+        let mut sum = Usage::default();
+        meta.borrow().namesakes(namespace_id).for_each(|id| sum += of(id));
+        sum
+    }
+
+    /// Returns a namespace's usage in all shards, and its quotas. Unless it is deleted itself, the usage includes the
+    /// deleted namespaces that had its name.
     pub fn describe(&self, namespace: &NamespaceEntry) -> (Usage, QuotaSettings) {
-        let used = self.state.lock().totals.get(&namespace.record.id).copied().unwrap_or_default();
-        (used, self.dynamic.for_namespace(&namespace.record.name).quotas)
+        let used = match namespace.record.deleted {
+            Some(_) => self.state.lock().totals.get(&namespace.record.id).copied().unwrap_or_default(),
+            None => self.used(&self.state.lock().totals, &namespace.record.id),
+        };
+        (used, self.dynamic.for_namespace(namespace.original_name()).quotas)
     }
 
     /// Returns the stored bytes of all namespaces in each of the given shards, by group id.
@@ -284,10 +305,11 @@ impl ShardQuotas {
             Work::Running => (2, Room::FOR_RUNNING_WORK, Room::FOR_RUNNING_WORK_ABOVE_SHARE),
         };
         let state = self.quotas.state.lock();
-        let used = state.totals.get(namespace_id).copied().unwrap_or_default();
+        let used = self.quotas.used(&state.totals, namespace_id);
         let first = slots::of_extent(&self.extent).start;
         let room = state.rooms.iter().find(|(range, _)| range.contains(&first)).map_or(Room::AMPLE, |(_, room)| *room);
-        let exceeds = |used: i64, change: i64, max: i64| change > 0 && used + change > max.saturating_mul(factor);
+        let exceeds =
+            |used: i64, change: i64, max: i64| change > 0 && used.saturating_add(change) > max.saturating_mul(factor);
         if room < needed {
             Err(NoRoom::Disk)
         } else if room < needed_above_share && used.stored_bytes > state.share_bytes {
@@ -295,7 +317,7 @@ impl ShardQuotas {
         } else if exceeds(used.open_runs, change.open_runs, max.open_runs) {
             Err(NoRoom::OpenRuns { used: used.open_runs, max: max.open_runs })
         } else if exceeds(used.stored_bytes, change.stored_bytes, max.stored_bytes) {
-            Err(NoRoom::StoredBytes { used: used.stored_bytes, max: max.stored_bytes })
+            Err(NoRoom::StoredBytes { used: used.stored_bytes, max: max.stored_bytes, needed: change.stored_bytes })
         } else {
             Ok(())
         }
@@ -321,7 +343,8 @@ impl ShardQuotas {
         };
         add(namespaces, namespace_id, change);
         let unreported = add(&mut leading.unreported, namespace_id, change);
-        let left = quotas.limits() - add(totals, namespace_id, change);
+        add(totals, namespace_id, change);
+        let left = quotas.limits() - self.quotas.used(totals, namespace_id);
         let matters = |unreported: i64, left: i64| unreported != 0 && unreported.abs() > left / URGENT_ONE_IN;
         if matters(unreported.stored_bytes, left.stored_bytes) || matters(unreported.open_runs, left.open_runs) {
             self.quotas.urgent.notify_one();

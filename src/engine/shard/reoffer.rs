@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bristlecone_proto::node::{CountPermits, QueueKey, QueueSelection};
+use bristlecone_proto::node::{CountPermits, QueueKey, QueueSelection, SpillRequest};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -32,6 +32,8 @@ pub struct Requested {
     pub queues: HashSet<QueueKey>,
     /// Count the running attempts of these limited queues, and then re-offer them.
     pub counts: Vec<CountPermits>,
+    /// Spill and recall these flows.
+    pub spills: Vec<SpillRequest>,
     /// List these queues. Each node limits the lists that it has in progress.
     pub lists: Vec<(QueueSelection, oneshot::Sender<WaitingQueues>)>,
 }
@@ -72,6 +74,15 @@ impl ReofferRequests {
         let mut requested = self.requested.lock();
         if requested.counts.len() < QUEUES_MAX {
             requested.counts.push(request.clone());
+        }
+        self.notify.notify_one();
+    }
+
+    /// Requests that flows be spilled or recalled. The broker recovers from a request that does not fit.
+    pub fn request_spill(&self, request: SpillRequest) {
+        let mut requested = self.requested.lock();
+        if requested.spills.len() < QUEUES_MAX {
+            requested.spills.push(request);
         }
         self.notify.notify_one();
     }

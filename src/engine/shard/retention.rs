@@ -6,6 +6,8 @@
 //! one in effect when the run closed. The close time of a run that skipped time is ahead of real time, so such runs
 //! have a second index row, with the real time. The sweep reads those rows too.
 //!
+//! A shortened retention counts only after its grace period (`metadata/grace.rs`).
+//!
 //! If outcomes have different retentions, the sweep reads the index of each status instead of the one of all runs, so
 //! it never visits the runs that are kept for longer. Only the rows with real times have no status. There it has to
 //! pass over such runs, and then pauses for longer between sweeps.
@@ -32,7 +34,7 @@ use std::time::Duration;
 
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_machine::retention::OUTCOMES;
-use bristlecone_machine::time::nanos;
+use bristlecone_machine::time::{RealTime, nanos};
 use bristlecone_proto::entity::{EntityId, Input, PurgeRun, input};
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -254,7 +256,7 @@ impl Sweeper {
         let (after, owed, skipped) = (self.after.clone(), self.owed, self.skipped.clone());
         background.read_rows(move |store| {
             let begun = Instant::now();
-            let policy_of = |id: &str| meta.namespace_by_id(id).map(|entry| Policy::of(entry));
+            let policy_of = |id: &str| meta.namespace_by_id(id).map(|entry| Policy::of(entry, now));
             let page = Page::new(store, &slots, now, owed, &skipped);
             Event::Expired(page.and_then(|page| page.read(slots, &policy_of, after)), begun.elapsed())
         });
@@ -323,9 +325,10 @@ impl Sweeper {
 }
 
 impl Policy {
-    fn of(entry: &NamespaceEntry) -> Self {
+    fn of(entry: &NamespaceEntry, now: UnixNanos) -> Self {
         let archives = entry.for_machine.archives.any() && !planted!(PurgedBeforeArchived);
-        let retention = |status| if entry.is_frozen() { 0 } else { entry.for_machine.retention_of(status) };
+        let retention =
+            |status| if entry.is_frozen() { 0 } else { entry.for_machine.retention_of(status, RealTime(now)) };
         let mut retentions = OUTCOMES.map(|(status, _)| (status, retention(status)));
         let periods = retentions.map(|(_, period)| period).into_iter();
         if planted!(ShortestRetentionForAll) || planted!(LongestRetentionForAll) {

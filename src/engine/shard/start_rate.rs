@@ -37,6 +37,8 @@ struct Waiting {
     starts: VecDeque<Row>,
     /// Time of the tick that was used last.
     used: UnixNanos,
+    /// The length of `starts` above which the withdrawn ones are next removed, so that they cannot pile up.
+    prune_above: usize,
 }
 
 impl StartRateLimiter {
@@ -44,7 +46,7 @@ impl StartRateLimiter {
     /// all other rows, plus the held starts that the limit now allows.
     ///
     /// `rate_of` gives starts per second by namespace name (0: no limit). Held rows for which `exists` is false are
-    /// dropped: their receipt may be gone, so sending them could start a workflow twice.
+    /// dropped: they were withdrawn, or their receipt may be gone and sending them could start a workflow twice.
     pub fn admit(
         &mut self,
         mut rows: Vec<Row>,
@@ -60,6 +62,10 @@ impl StartRateLimiter {
         self.next = None;
         self.namespaces.retain(|namespace, waiting| {
             let rate = rate_of(namespace);
+            if waiting.starts.len() > waiting.prune_above {
+                waiting.starts.retain(&exists);
+                waiting.prune_above = 2 * waiting.starts.len();
+            }
             while !waiting.starts.is_empty() {
                 let tick = if rate > 0.0 { next_tick(slots, rate, waiting.used.max(now - SECOND)) } else { now };
                 if tick > now {

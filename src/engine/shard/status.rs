@@ -132,7 +132,7 @@ impl Monitor {
             | EpochEndReason::LeadershipTransfer
             | EpochEndReason::Held
             | EpochEndReason::Split => {}
-            EpochEndReason::Unknown | EpochEndReason::Storage => {
+            EpochEndReason::Unknown | EpochEndReason::Storage | EpochEndReason::Audit => {
                 metrics::counter!("shard_epochs_failed", "group" => group_id.to_string()).increment(1);
                 progress.failures.push_back(Instant::now());
                 if progress.failures.len() > FAILURES_MAX {
@@ -206,6 +206,9 @@ pub enum EpochEndReason {
     /// The store could not be read.
     #[error("storage read failed")]
     Storage,
+    /// A batch was dropped, because its audit records could not be written.
+    #[error("audit log write failed")]
+    Audit,
     /// The actor was stopped so that another node can lead.
     #[error("leadership transfer requested")]
     LeadershipTransfer,

@@ -124,6 +124,7 @@ fn record_outcome(span: &Span, error: Option<&CallError>) {
         Some(CallError::OverBudget(_) | CallError::StateTooLarge { .. }) => ("over_memory_budget", true),
         Some(CallError::Unknown) => ("outcome_unknown", true),
         Some(CallError::Quarantined(_)) => ("quarantined", true),
+        Some(CallError::AuditFailed) => ("audit_failed", true),
         Some(CallError::StaleMetadata) => ("stale_metadata", true),
     };
     span.set(attribute::OUTCOME, outcome);

@@ -167,6 +167,7 @@ pub fn index_rows_up_to<'a>(
             ("TaskQueue", true),
             ("ParentRunId", true),
             ("TemporalPriorityKey", true),
+            ("TemporalFairnessKey", true),
             ("ExecutionDuration", true),
             ("HistoryLength", true),
             ("HistorySizeBytes", true),

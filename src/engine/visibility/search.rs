@@ -24,6 +24,7 @@ mod waiting;
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 
 use bristlecone_proto::Message;
 use bristlecone_proto::node::{ListPage, VisibilityQuery};
@@ -42,7 +43,9 @@ use self::page::Page;
 pub use self::page::{page_bytes, rows_in_page};
 use self::ranges::{Lead, Ranges, Rows, Walk, append_default_key, may_repeat};
 use self::waiting::Waiting;
+pub use self::waiting::{matches_run, queue_of_value, waiting_value};
 use super::index::order_of;
+use crate::metadata::MetaView;
 
 /// Number of slots on which plans are tried.
 const SAMPLED_SLOTS: usize = 4;
@@ -84,6 +87,7 @@ pub struct ShardSearch {
     found: Found,
     /// The response to a scan, which has only one slice.
     scanned: Option<ListPage>,
+    routing: Option<Arc<MetaView>>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -122,7 +126,12 @@ impl ShardSearch {
     /// Begins a search of `slots` for one page of the runs that match `filter`, or for their count.
     pub fn new(filter: Filter, list: VisibilityQuery, slots: Range<Slot>) -> Self {
         let found = Found { page: Page::new(list.page_size), ..Found::default() };
-        Self { filter, list, next: slots.start, cost: 0, slots, plan: None, found, scanned: None }
+        Self { filter, list, next: slots.start, cost: 0, slots, plan: None, found, scanned: None, routing: None }
+    }
+
+    /// Sets the metadata that decides which version a waiting task goes to.
+    pub fn with_routing(self, meta: Arc<MetaView>) -> Self {
+        Self { routing: Some(meta), ..self }
     }
 
     /// Returns the slots that are left to search.
@@ -157,14 +166,15 @@ impl ShardSearch {
     pub fn run(&mut self, rows: &dyn Read, slice: &Slice) -> Result<u64, SearchError> {
         let (filter, list, mut meter) = (&self.filter, &self.list, Meter::new(slice));
         if let Some(scan) = &list.scan {
-            self.scanned = Some(scan::scan(rows, self.rest(), (filter, list), scan, &mut meter)?);
+            self.scanned =
+                Some(scan::scan(rows, self.rest(), (filter, list), self.routing.as_deref(), scan, &mut meter)?);
             self.next = self.slots.end;
             return Ok(meter.cost);
         }
         let mut cursor = rows.cursor(&keys::slot_range(self.next, self.slots.end))?;
         let from_counters = list.count_only && filter.is_countable_from_counters();
         let is_planned = !(from_counters || list.count_only && filter.is_count_of_all_stuck());
-        let mut search = Search::new(rows, filter, list, &mut meter);
+        let mut search = Search::new(rows, filter, list, self.routing.as_deref(), &mut meter);
         if is_planned && self.plan.is_none() {
             self.plan = Some(search.choose(&self.slots, &mut *cursor)?);
         }
@@ -205,7 +215,7 @@ struct Search<'a, 's> {
     meter: &'a mut Meter<'s>,
     ranges: Ranges<'a>,
     keys: KeyFilter<'a>,
-    waiting: Waiting,
+    waiting: Waiting<'a>,
     found: Found,
     /// Set while plans are tried. A count then reads no records, and a list has no horizon.
     is_sample: bool,
@@ -220,7 +230,13 @@ struct Search<'a, 's> {
 type Flow = Result<ControlFlow<()>, SearchError>;
 
 impl<'a, 's> Search<'a, 's> {
-    fn new(store: &'a dyn Read, filter: &'a Filter, list: &'a VisibilityQuery, meter: &'a mut Meter<'s>) -> Self {
+    fn new(
+        store: &'a dyn Read,
+        filter: &'a Filter,
+        list: &'a VisibilityQuery,
+        routing: Option<&'a MetaView>,
+        meter: &'a mut Meter<'s>,
+    ) -> Self {
         Self {
             store,
             filter,
@@ -228,7 +244,7 @@ impl<'a, 's> Search<'a, 's> {
             meter,
             ranges: Ranges::new(filter, list),
             keys: KeyFilter::new(filter, list.index_version),
-            waiting: Waiting::new(filter),
+            waiting: Waiting::new(filter, routing),
             found: Found::default(),
             is_sample: false,
             seen: None,
@@ -453,6 +469,7 @@ impl<'a, 's> Search<'a, 's> {
         let was_last = key.get(close_end..).is_some_and(|start_and_id| self.list.after.ends_with(start_and_id));
         if !was_last && *key > *self.list.after && !self.found.page.excludes(&key) {
             let bytes = page_bytes(&key, record);
+            self.waiting.hide_routes(&mut run);
             self.found.page.keep(key, run, bytes);
         }
         Ok(())

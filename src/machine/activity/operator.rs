@@ -15,7 +15,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::entity::{Rejection, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{Rejection, WaitingActivities, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::common::v1::{RetryPolicy, WorkflowExecution};
@@ -40,7 +40,7 @@ enum Selector<'a> {
     All,
 }
 
-/// Pauses the selected activities. Those that are already paused are unchanged.
+/// Pauses the selected activities. Fails if one of them is already paused, unless by the same request id.
 pub(crate) fn pause_activity(mut draft: Draft<'_>, request: &PauseActivityRequest) -> Step {
     use pause_activity_request::Activity as A;
     let selector = request.activity.as_ref().map(|activity| match activity {
@@ -51,12 +51,22 @@ pub(crate) fn pause_activity(mut draft: Draft<'_>, request: &PauseActivityReques
         Ok(selected) => selected,
         Err(rejection) => return draft.reject(rejection),
     };
-    let paused = |id: &i64| draft.run(&run_id).activities.get(id).is_some_and(|activity| activity.paused);
-    ids.retain(|id| !paused(id));
+    if let Err(text) = validate::length(&request.request_id, "RequestId", draft.ctx().limits) {
+        return draft.reject(reply::invalid_argument(text));
+    }
+    let paused_by = |id: &i64| {
+        let activity = draft.run(&run_id).activities.get(id).filter(|activity| activity.paused)?;
+        Some(activity.request_ids.as_ref().map_or("", |known| known.pause.as_str()))
+    };
+    if ids.iter().filter_map(paused_by).any(|request_id| request_id != request.request_id) {
+        return draft.reject(reply::failed_precondition("activity is already paused"));
+    }
+    ids.retain(|id| paused_by(id).is_none());
     if ids.is_empty() {
         return draft.unchanged(reply::done());
     }
-    if let Err(rejection) = check_copies(&draft, ids.len(), request.identity.len() + request.reason.len()) {
+    let bytes = request.identity.len() + request.reason.len() + request.request_id.len();
+    if let Err(rejection) = check_copies(&draft, ids.len(), bytes) {
         return draft.reject(rejection);
     }
     let now = timestamp(draft.now());
@@ -70,6 +80,9 @@ pub(crate) fn pause_activity(mut draft: Draft<'_>, request: &PauseActivityReques
             activity.paused_time = Some(now);
             activity.paused_by.clone_from(&request.identity);
             activity.pause_reason.clone_from(&request.reason);
+            if !request.request_id.is_empty() {
+                activity.request_ids.get_or_insert_default().pause.clone_from(&request.request_id);
+            }
             activity.offered = false;
         });
     }
@@ -236,7 +249,8 @@ fn check_copies(draft: &Draft<'_>, activities: usize, bytes: usize) -> Result<()
         return Ok(());
     }
     Err(reply::invalid_argument(format!(
-        "storing {bytes} bytes with each of {activities} activities exceeds the mutable state size limit of {limit}"
+        "storing {bytes} bytes with each of {activities} activities exceeds the mutable state size limit of {limit} \
+         (setting: limit.mutableStateSize.error)"
     )))
 }
 
@@ -251,7 +265,7 @@ fn select(
     };
     let run_id = draft.find_running(execution)?;
     let run = draft.run(&run_id);
-    let ids: Vec<i64> = match selector {
+    let mut ids: Vec<i64> = match selector {
         Selector::Id(id) => run.activity_ids.get(&String::from(id)).copied().into_iter().collect(),
         Selector::Type(activity_type) => run
             .activities
@@ -261,12 +275,21 @@ fn select(
             .collect(),
         Selector::All => run.activities.iter().map(|(id, _)| *id).collect(),
     };
+    if let Some(only) = draft.only_activities {
+        ids.retain(|id| run.activities.get(id).is_some_and(|activity| is_among(activity, only)));
+    }
     if ids.is_empty() {
         return Err(reply::not_found(
             "Can't find pending activity with such ID. Invalid activityID or activity already completed",
         ));
     }
     Ok((run_id, ids))
+}
+
+fn is_among(activity: &record::Activity, only: &WaitingActivities) -> bool {
+    !is_started(activity)
+        && (!only.is_retrying || (activity.attempt > 1 && !activity.paused))
+        && (only.task_queue.is_empty() || only.task_queue == activity.task_queue)
 }
 
 /// Applies an operator's change to an activity. If the workflow is paused but the activity itself is not paused after
@@ -292,6 +315,9 @@ pub(super) fn clear_pause(activity: &mut record::Activity) {
     activity.paused_by.clear();
     activity.pause_reason.clear();
     activity.paused_by_rule.clear();
+    if let Some(known) = &mut activity.request_ids {
+        known.pause.clear();
+    }
 }
 
 pub(super) fn clear_heartbeat(activity: &mut record::Activity) {

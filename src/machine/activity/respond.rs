@@ -4,6 +4,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{CancelActivity, CompleteActivity, FailActivity, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
+use bristlecone_proto::temporal::api::enums::v1::RetryState;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -131,7 +132,13 @@ pub(super) fn fail_attempt(
     worker_version: Option<&WorkerVersionStamp>,
 ) {
     let FoundActivity { run_id, activity } = found;
-    let Err(retry_state) = retry::schedule_retry(draft, run_id, activity, failure.as_ref()) else { return };
+    // A standalone activity has not timed out just because its worker reports a timeout.
+    let is_only_reported = draft.id().kind().is_standalone_activity() && retry::is_schedule_timeout(failure.as_ref());
+    let retry_state = match retry::schedule_retry(draft, run_id, activity, failure.as_ref()) {
+        Ok(()) => return,
+        Err(RetryState::Timeout) if is_only_reported => RetryState::NonRetryableFailure,
+        Err(state) => state,
+    };
     add_started_event(draft, run_id, activity, worker_version);
     let attributes = ActivityTaskFailedEventAttributes {
         failure,

@@ -129,7 +129,7 @@ fn expiration(activity: &record::Activity) -> Option<UnixNanos> {
     (timeout > 0).then(|| first.saturating_add(timeout))
 }
 
-fn is_schedule_timeout(failure: Option<&Failure>) -> bool {
+pub(super) fn is_schedule_timeout(failure: Option<&Failure>) -> bool {
     match failure.and_then(|failure| failure.failure_info.as_ref()) {
         Some(FailureInfo::TimeoutFailureInfo(info)) => {
             matches!(info.timeout_type(), TimeoutType::ScheduleToStart | TimeoutType::ScheduleToClose)

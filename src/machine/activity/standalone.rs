@@ -318,10 +318,10 @@ fn validate_request(
     let command = validate::activity::complete(&command, 0, "", ctx.limits).map_err(invalid)?;
     request.start_delay = validate::duration(request.start_delay.as_ref())
         .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;
-    check_length(&request.request_id, "request ID", ctx.limits.id_bytes_max)?;
-    check_length(&request.identity, "identity", ctx.limits.id_bytes_max)?;
+    check_length(&request.request_id, "request ID", ctx.limits.id_bytes_max, "limit.maxIDLength")?;
+    check_length(&request.identity, "identity", ctx.limits.id_bytes_max, "limit.maxIDLength")?;
     if !validate::payloads_fit(request.input.as_ref(), ctx.limits) {
-        return Err(reply::invalid_argument("input exceeds length limit"));
+        return Err(reply::invalid_argument("input exceeds length limit (setting: limit.blobSize.error)"));
     }
     validate::search_attributes::check(request.search_attributes.as_ref(), ctx).map_err(invalid)?;
     validate::search_attributes::check_size(request.search_attributes.as_ref(), ctx.limits).map_err(invalid)?;
@@ -329,6 +329,7 @@ fn validate_request(
     validate::serialization_context(request.propagated_nexus_serialization_context.as_ref(), ctx.limits)
         .map_err(invalid)?;
     callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Activity, ctx)?;
+    attach::check_link_count(0, &request.links, Subject::Activity, ctx.limits)?;
     if request.id_reuse_policy != request.id_reuse_policy() as i32 {
         return Err(reply::invalid_argument(format!("unsupported ID reuse policy: {}", request.id_reuse_policy)));
     }
@@ -352,11 +353,14 @@ fn validate_request(
 }
 
 /// Rejects a value that is longer than `limit` bytes.
-pub(crate) fn check_length(value: &str, what: &str, limit: usize) -> Result<(), Rejection> {
+pub(crate) fn check_length(value: &str, what: &str, limit: usize, setting: &str) -> Result<(), Rejection> {
     if value.len() <= limit {
         return Ok(());
     }
-    Err(reply::invalid_argument(format!("{what} exceeds length limit. Length={} Limit={limit}", value.len())))
+    Err(reply::invalid_argument(format!(
+        "{what} exceeds length limit. Length={} Limit={limit} (setting: {setting})",
+        value.len()
+    )))
 }
 
 /// Validates the ids in a request and returns the id of the run that they refer to.
@@ -370,7 +374,7 @@ pub(crate) fn check_ids(activity_id: &str, run_id: &str, limits: &Limits) -> Res
     if activity_id.is_empty() {
         return Err(reply::invalid_argument("activity ID is required"));
     }
-    check_length(activity_id, "activity ID", limits.id_bytes_max)?;
+    check_length(activity_id, "activity ID", limits.id_bytes_max, "limit.maxIDLength")?;
     if !run_id.is_empty() && !crate::entity::ids::is_uuid(run_id) {
         return Err(reply::invalid_argument("invalid run id: must be a valid UUID"));
     }

@@ -16,7 +16,7 @@ use crate::activity::{rules, standalone};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::entity::tasks;
-use crate::time::timestamp;
+use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::routing;
 use crate::{Step, reply, versioning};
 
@@ -198,6 +198,18 @@ pub(super) fn token(id: &EntityId, run_id: &str, activity: &record::Activity) ->
     }
 }
 
+/// Returns the schedule-to-close timeout, extended to the end of the grace period after a hold. SDKs enforce it too,
+/// and would cancel an attempt whose result is still accepted.
+fn schedule_to_close(draft: &Draft<'_>, run: &Run, activity: &record::Activity) -> Option<prost_types::Duration> {
+    let timeout = duration_nanos(activity.schedule_to_close_timeout.as_ref());
+    match (draft.ctx().timeouts_postponed_until(), &activity.first_scheduled_time) {
+        (Some(until), Some(scheduled)) if timeout > 0 => {
+            Some(duration(timeout.max(run.virtual_time(until).saturating_sub(nanos(scheduled)))))
+        }
+        _ => activity.schedule_to_close_timeout,
+    }
+}
+
 /// Builds the response for the worker that started the attempt.
 pub(super) fn started(
     draft: &Draft<'_>,
@@ -214,10 +226,16 @@ pub(super) fn started(
         scheduled_batch_id: activity.scheduled_batch_id,
         attempt: activity.attempt,
         heartbeat_details: activity.heartbeat_details.clone(),
-        scheduled_time: activity.first_scheduled_time,
+        // A standalone activity's first attempt is scheduled for the end of its start delay.
+        scheduled_time: run
+            .head
+            .standalone
+            .as_ref()
+            .map(|_| timestamp(run.start_time))
+            .or(activity.first_scheduled_time),
         current_attempt_scheduled_time: activity.scheduled_time,
         started_time: activity.started_time,
-        schedule_to_close_timeout: activity.schedule_to_close_timeout,
+        schedule_to_close_timeout: schedule_to_close(draft, run, activity),
         start_to_close_timeout: activity.start_to_close_timeout,
         heartbeat_timeout: activity.heartbeat_timeout,
         retry_policy: activity.retry_policy.clone(),

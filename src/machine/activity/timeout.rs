@@ -29,6 +29,11 @@ pub(crate) fn due(activity: &record::Activity) -> Option<UnixNanos> {
     next(activity).map(|(at, _)| at)
 }
 
+/// Returns whether the activity's next deadline is a timeout.
+pub(crate) fn times_out_next(activity: &record::Activity) -> bool {
+    matches!(next(activity), Some((_, Timer::TimeOut(_))))
+}
+
 /// Returns whether the backoff has ended and no timeout is due at `now`.
 pub(crate) fn only_offers(activity: &record::Activity, now: UnixNanos) -> bool {
     let offered = record::Activity { offered: true, ..activity.clone() };
@@ -46,6 +51,7 @@ pub(crate) fn wake(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64)
         match next(&activity) {
             Some((at, what)) if at <= draft.now() => match what {
                 Timer::Offer => offer(draft, run_id, scheduled_event_id),
+                Timer::TimeOut(_) if draft.ctx().timeouts_postponed_until().is_some() => return false,
                 Timer::TimeOut(timeout_type) => time_out(draft, run_id, &activity, timeout_type),
             },
             _ => return false,

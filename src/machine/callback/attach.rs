@@ -27,8 +27,8 @@ pub(crate) enum Subject {
     NexusOperation,
 }
 
-/// Validates the callbacks and links of a request. Lowers the case of header names, and removes the links that a
-/// callback carries too.
+/// Validates the callbacks and links of a request. Lowers the case of header names. For a workflow's start, removes
+/// the links that a callback carries too.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if a callback or link is invalid or over a limit, or `UNIMPLEMENTED` if a callback has no
@@ -46,6 +46,11 @@ pub(crate) fn check(
         check_one(callback, subject, ctx.limits)?;
     }
     let from_callbacks = callbacks.iter().flat_map(|callback| &callback.links);
+    if subject != Subject::Workflow {
+        let from_callbacks: Vec<Link> = from_callbacks.cloned().collect();
+        let checked = validate::links(links, ctx.limits).and(validate::links(&from_callbacks, ctx.limits));
+        return checked.map_err(reply::invalid_argument);
+    }
     // Deduplication is quadratic. Skip it if the callbacks alone have too many links, as validation will fail anyway.
     if from_callbacks.clone().count() <= ctx.limits.links_max {
         links.retain(|link| !from_callbacks.clone().any(|known| known == link));
@@ -59,16 +64,16 @@ pub(crate) fn check(
 /// # Errors
 /// `FAILED_PRECONDITION` if it would have too many, or if they would be too large.
 pub(crate) fn check_room(run: &Run, new: &[Callback], subject: Subject, limits: &Limits) -> Result<(), Rejection> {
-    let per_execution = limits.callbacks.per_execution_max;
-    let (limit, owner) = match subject {
+    let per_execution = (limits.callbacks.per_execution_max, "callback.maxPerExecution");
+    let ((limit, setting), owner) = match subject {
         Subject::Workflow if limits.callbacks.workflows_use_execution_max => (per_execution, "a workflow"),
-        Subject::Workflow | Subject::Update => (limits.callbacks_max, "a workflow"),
+        Subject::Workflow | Subject::Update => ((limits.callbacks_max, "system.maxCallbacksPerWorkflow"), "a workflow"),
         Subject::Activity => (per_execution, "an activity"),
         Subject::NexusOperation => (per_execution, "a nexus operation"),
     };
     let attached: Vec<&Callback> = of_close(run).chain(of_updates(run).map(|(_, callback)| callback)).collect();
     if attached.len() + new.len() > limit {
-        return Err(too_many(limit, owner, attached.len()));
+        return Err(too_many(limit, setting, owner, attached.len()));
     }
     check_sizes(attached.into_iter().chain(new), limits).map_err(reply::failed_precondition)
 }
@@ -87,7 +92,7 @@ pub(crate) fn check_room_for_update(
     let (attached, limit) =
         (of_updates(run).filter(|(id, _)| *id == update_id).count(), limits.callbacks.per_update_max);
     if attached + new.len() > limit {
-        return Err(too_many(limit, &format!("update {update_id:?}"), attached));
+        return Err(too_many(limit, "system.maxCallbacksPerUpdateID", &format!("update {update_id:?}"), attached));
     }
     Ok(())
 }
@@ -139,14 +144,16 @@ fn check_list(callbacks: &[Callback], subject: Subject, ctx: &StepContext<'_>) -
     if subject == Subject::Activity && !limits.callbacks.on_activities {
         return Err(reply::invalid_argument("completion callbacks are not enabled for this namespace"));
     }
-    let (limit, owner) = match subject {
-        Subject::Workflow => (limits.callbacks_max, "a workflow"),
-        Subject::Update | Subject::Activity | Subject::NexusOperation => {
-            (limits.callbacks.per_execution_max, "an execution")
-        }
+    let per_execution = (limits.callbacks.per_execution_max, "callback.maxPerExecution");
+    let (limit, setting) = if subject == Subject::Workflow && !limits.callbacks.workflows_use_execution_max {
+        per_execution.min((limits.callbacks_max, "system.maxCallbacksPerWorkflow"))
+    } else {
+        per_execution
     };
     if callbacks.len() > limit {
-        return Err(reply::invalid_argument(format!("cannot attach more than {limit} callbacks to {owner}")));
+        return Err(reply::invalid_argument(format!(
+            "cannot attach more than {limit} callbacks to an execution (setting: {setting})"
+        )));
     }
     check_sizes(callbacks.iter(), limits).map_err(reply::invalid_argument)
 }
@@ -173,7 +180,10 @@ fn check_nexus(nexus: &mut callback::Nexus, limits: &Limits) -> Result<(), Strin
     validate::callback_url::check(&nexus.url, limits)?;
     let limit = limits.callback_header_bytes_max;
     if nexus.header.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > limit {
-        return Err(format!("invalid header: header size longer than max allowed size of {limit}"));
+        return Err(format!(
+            "invalid header: header size longer than max allowed size of {limit} \
+             (setting: frontend.callbackHeaderMaxLength)"
+        ));
     }
     let header = core::mem::take(&mut nexus.header);
     nexus.header = header.into_iter().map(|(key, value)| (key.to_lowercase(), value)).collect();
@@ -191,12 +201,18 @@ fn check_handler(handler: &callback::NexusHandler, limits: &Limits) -> Result<()
             return Err(format!("invalid callback: {field} is required"));
         }
         if name.len() > limits.id_bytes_max {
-            return Err(format!("invalid callback: {field} exceeds length limit of {}", limits.id_bytes_max));
+            return Err(format!(
+                "invalid callback: {field} exceeds length limit of {} (setting: limit.maxIDLength)",
+                limits.id_bytes_max
+            ));
         }
     }
     let limit = limits.callbacks.context_bytes_max;
     if handler.source_context.as_ref().map_or(0, Message::encoded_len) > limit {
-        return Err(format!("invalid callback: source_context exceeds size limit of {limit} bytes"));
+        return Err(format!(
+            "invalid callback: source_context exceeds size limit of {limit} bytes \
+             (setting: callback.nexusHandler.sourceContext.maxSize)"
+        ));
     }
     Ok(())
 }
@@ -211,7 +227,10 @@ fn check_sizes<'a>(callbacks: impl Iterator<Item = &'a Callback>, limits: &Limit
     }
     let limit = limits.callbacks.contexts_bytes_max;
     if context_bytes > limit {
-        return Err(format!("cannot attach more than {limit} bytes of source_context to an execution"));
+        return Err(format!(
+            "cannot attach more than {limit} bytes of source_context to an execution \
+             (setting: callback.nexusHandler.sourceContext.aggregateMaxSize)"
+        ));
     }
     if bytes > RUN_BYTES_MAX {
         return Err(format!("cannot attach more than {RUN_BYTES_MAX} bytes of callbacks to an execution"));
@@ -219,8 +238,9 @@ fn check_sizes<'a>(callbacks: impl Iterator<Item = &'a Callback>, limits: &Limit
     Ok(())
 }
 
-fn too_many(limit: usize, owner: &str, attached: usize) -> Rejection {
+fn too_many(limit: usize, setting: &str, owner: &str, attached: usize) -> Rejection {
     reply::failed_precondition(format!(
-        "cannot attach more than {limit} callbacks to {owner} ({attached} callbacks already attached)"
+        "cannot attach more than {limit} callbacks to {owner} ({attached} callbacks already attached) \
+         (setting: {setting})"
     ))
 }

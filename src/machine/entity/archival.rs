@@ -23,7 +23,8 @@ pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {
     }
     // The retention may have been extended while the run was due. 0 means unlimited.
     let head = &draft.run(run_id).head;
-    let is_expired = (1..=head.expired_retention).contains(&draft.ctx().namespace.retention_of(head.status()));
+    let retention = draft.ctx().namespace.retention_of(head.status(), draft.ctx().now);
+    let is_expired = (1..=head.expired_retention).contains(&retention);
     if archived.may_purge && is_expired {
         draft.purge(run_id);
         return draft.finish(reply::done());

@@ -6,6 +6,7 @@
 //! new run does not know the old run's request ids. The entity record therefore lists the jobs that have changed the
 //! workflow. The list is written in the same step as the change.
 
+use bristlecone_proto::entity::Origin;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 
@@ -17,7 +18,9 @@ use crate::{Step, reply};
 const JOBS_MAX: usize = 16;
 
 /// Applies an operation of a batch job, or rejects it with `ALREADY_EXISTS` if the job has changed this workflow.
-pub(crate) fn once(mut draft: Draft<'_>, job: u64, kind: &Kind) -> Step {
+pub(crate) fn once<'a>(mut draft: Draft<'a>, origin: &'a Origin, kind: &Kind) -> Step {
+    let job = origin.batch_job;
+    draft.only_activities = origin.batch_condition.as_ref().and_then(|condition| condition.activities.as_ref());
     // Deletions need no deduplication: a job deletes one run at a time, and deleting a run is idempotent. Staging
     // changes nothing visible.
     if matches!(kind, Kind::Delete(_) | Kind::DeleteStandalone(_) | Kind::DeleteNexus(_) | Kind::Stage(_))

@@ -4,13 +4,18 @@
 //! [`deadline`] is never later than the next due item. A `Wake` input at or after the deadline handles the due items,
 //! up to its budget (`wake.rs`). [`deadline`] and [`durable`] return real time. The functions that take a run use that
 //! run's virtual time.
+//!
+//! In the grace period after a hold, timeouts count as due at its end. Timers, backoffs and the move of a workflow task
+//! from a sticky queue to the normal one are not postponed, because workers need them to make progress.
 
 use alloc::vec::Vec;
 
-use crate::entity::{DueKind, Entity, Run, staging};
-use crate::start_queue;
-use crate::time::{UnixNanos, duration_nanos, nanos};
+use bristlecone_proto::record::PostponedTimeouts;
+
+use crate::entity::{Due, DueKind, Entity, Run, staging};
+use crate::time::{RealTime, UnixNanos, duration_nanos, nanos};
 use crate::workflow::{successor, time_skipping};
+use crate::{activity, start_queue};
 
 /// The times at which the shard must wake an entity. The shard keeps one timer, for the earlier of the two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -60,6 +65,9 @@ pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
         return schedule.head.wake.as_ref().map(|wake| nanos(wake).saturating_sub(offset));
     }
     let of_run = entity.current().filter(|run| run.is_running()).and_then(|run| {
+        if let Some(postponed) = entity.record.as_ref().and_then(|record| record.postponed_timeouts) {
+            return earliest_while_postponed(run, postponed).map(|at| run.real_time(at).0);
+        }
         let rows = run.due.iter().next().map(|(due, ())| due.at);
         rows.into_iter().chain(earliest_scalar(run)).min().map(|at| run.real_time(at).0)
     });
@@ -67,14 +75,45 @@ pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
     of_run.into_iter().chain(staging.map(staging::expiry)).min()
 }
 
+fn earliest_while_postponed(run: &Run, postponed: PostponedTimeouts) -> Option<UnixNanos> {
+    let until = run.virtual_time(RealTime(postponed.until));
+    let first = run.due.iter().next().map(|(due, ())| due.at.max(until));
+    let unhandled = unhandled_rows(run, Some(postponed)).next().map(|due| due.at);
+    let postpone = |(at, item): (UnixNanos, DueItem)| if is_timeout(run, item) { at.max(until) } else { at };
+    scalars(run).into_iter().flatten().map(postpone).chain(first).chain(unhandled).min()
+}
+
+/// Skips the timeouts that earlier wakes have postponed, so that a step's cost does not grow with their number.
+fn unhandled_rows(run: &Run, postponed: Option<PostponedTimeouts>) -> impl Iterator<Item = &Due> {
+    let at = postponed.map_or(UnixNanos::MIN, |it| run.virtual_time(RealTime(it.handled_through)).saturating_add(1));
+    run.due.iter_from(Due { at, kind: DueKind::Timer, event_id: i64::MIN }).map(|(due, ())| due)
+}
+
+/// Returns whether the grace period after a hold postpones the item.
+fn is_timeout(run: &Run, item: DueItem) -> bool {
+    match item {
+        DueItem::Activity(id) => run.activities.get(&id).is_some_and(activity::times_out_next),
+        DueItem::NexusOperation(_) | DueItem::TaskStartToClose | DueItem::RunTimeout | DueItem::ExecutionTimeout => {
+            true
+        }
+        DueItem::Timer(_) | DueItem::TaskScheduleToStart | DueItem::FirstTask | DueItem::FastForward => false,
+    }
+}
+
 /// Returns the earliest of the run's deadlines that [`Run::due`] does not index.
 pub(crate) fn earliest_scalar(run: &Run) -> Option<UnixNanos> {
     scalars(run).into_iter().flatten().map(|(at, _)| at).min()
 }
 
-/// Returns up to `limit` items that are due at `now`, oldest first.
-pub(crate) fn due(run: &Run, now: UnixNanos, limit: usize) -> Vec<(UnixNanos, DueItem)> {
-    let rows = run.due.iter().map(|(due, ())| {
+/// Returns up to `limit` items that are due at `now`, oldest first. With `postponed`, timeouts are left out.
+pub(crate) fn due(
+    run: &Run,
+    now: UnixNanos,
+    postponed: Option<PostponedTimeouts>,
+    limit: usize,
+) -> Vec<(UnixNanos, DueItem)> {
+    let may_fire = |(_, item): &(UnixNanos, DueItem)| postponed.is_none() || !is_timeout(run, *item);
+    let rows = unhandled_rows(run, postponed).map(|due| {
         let item = match due.kind {
             DueKind::Timer => DueItem::Timer(due.event_id),
             DueKind::Activity => DueItem::Activity(due.event_id),
@@ -82,8 +121,8 @@ pub(crate) fn due(run: &Run, now: UnixNanos, limit: usize) -> Vec<(UnixNanos, Du
         };
         (due.at, item)
     });
-    let mut due: Vec<_> = rows.take_while(|(at, _)| *at <= now).take(limit).collect();
-    due.extend(scalars(run).into_iter().flatten().filter(|(at, _)| *at <= now));
+    let mut due: Vec<_> = rows.take_while(|(at, _)| *at <= now).filter(may_fire).take(limit).collect();
+    due.extend(scalars(run).into_iter().flatten().filter(|(at, _)| *at <= now).filter(may_fire));
     due.sort_unstable();
     due.truncate(limit);
     due

@@ -38,11 +38,12 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
 }
 
 /// Removes a closed run, or makes it due for archival if its namespace archives. Does nothing if the run is open or
-/// unknown, or was restored less than a retention period ago.
+/// unknown, was restored less than a retention period ago, or if archival has just been turned off.
 pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     let is_kept = |run: &Run| {
         let (restored, ctx) = (run.head.restored_time, draft.ctx());
-        restored != 0 && ctx.now.0 < restored.saturating_add(ctx.namespace.retention_of(run.head.status()))
+        let retention = ctx.namespace.retention_of(run.head.status(), ctx.now);
+        ctx.namespace.keeps_all_runs(ctx.now) || (restored != 0 && ctx.now.0 < restored.saturating_add(retention))
     };
     if draft.get(&purge.run_id).is_none_or(|run| run.is_running() || is_kept(run)) {
         return draft.unchanged(reply::done());
@@ -52,7 +53,7 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     } else if draft.run(&purge.run_id).head.archive_due == 0 {
         draft.begin_quietly(&purge.run_id);
         archival::make_due(&mut draft, &purge.run_id);
-        let retention = draft.ctx().namespace.retention_of(draft.run(&purge.run_id).head.status());
+        let retention = draft.ctx().namespace.retention_of(draft.run(&purge.run_id).head.status(), draft.ctx().now);
         draft.run_mut(&purge.run_id).head.expired_retention = retention;
     } else {
         return draft.unchanged(reply::done());

@@ -37,7 +37,7 @@ use core::cell::Cell;
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
-use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send, input};
+use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send, WaitingActivities, input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Link, Principal, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -79,6 +79,8 @@ pub(crate) struct Draft<'a> {
     work: Cell<usize>,
     /// The authenticated client that this step's events record.
     principal: Option<&'a Principal>,
+    /// The only activities that an operator's command may change, if a batch job restricts them.
+    pub(crate) only_activities: Option<&'a WaitingActivities>,
     /// The markers of the command that is being applied, which go to the first event that it adds.
     pub(crate) group_markers: Vec<EventGroupMarker>,
     /// State changes of updates.
@@ -120,6 +122,7 @@ impl<'a> Draft<'a> {
             continues: false,
             work: Cell::new(0),
             principal: None,
+            only_activities: None,
             group_markers: Vec::new(),
             update_changes: Vec::new(),
             missed: Vec::new(),
@@ -415,7 +418,7 @@ impl<'a> Draft<'a> {
         let record = self.record_mut();
         let sequence = record.next_send;
         record.next_send += 1;
-        let send = Send { target: Some(target), run_id: run_id.to_string(), input: Some(input) };
+        let send = Send { target: Some(target), run_id: run_id.to_string(), input: Some(input), ..Send::default() };
         self.entity.sends.put(sequence, send);
         sequence
     }
@@ -430,6 +433,11 @@ impl<'a> Draft<'a> {
             .changes()
             .filter(move |(_, before, now)| is_new(*before, *now))
             .map(|(sequence, ..)| *sequence)
+    }
+
+    /// Returns an outbox message for a change.
+    pub fn send_mut(&mut self, sequence: u64) -> Option<&mut Send> {
+        self.entity.sends.get_mut(&sequence)
     }
 
     /// Removes and returns an outbox message.
@@ -602,16 +610,20 @@ impl<'a> Draft<'a> {
     }
 
     fn settle(&mut self) {
+        crate::stuck::messages::forget_removed(self);
+        if let Some(schedule) = &mut self.entity.schedule {
+            crate::stuck::update_schedule(schedule);
+        }
         self.close_transitions();
         let touched: Vec<String> = self.writing.keys().cloned().collect();
         for run_id in touched {
             self.end_updates(&run_id);
             crate::callback::trigger(self, &run_id);
-            let old_status = self.before.runs.get(&run_id).map_or(0, |run| run.head.status);
+            let before = self.before.runs.get(&run_id).map(|run| &**run);
             let callbacks = crate::stuck::of_callbacks(&self.entity.due_callbacks, &run_id);
             let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);
-            crate::stuck::update(run, old_status, callbacks);
+            crate::stuck::update(run, before, callbacks);
             fold::activity::update_pause_info_if_changed(run);
             start_queue::update_attribute(run);
             pages::drop_stale(run);
@@ -660,10 +672,16 @@ impl<'a> Draft<'a> {
                 continue;
             }
             if before.head.history_size > limits.history_bytes_max {
-                return Some((run.id.clone(), "Workflow history size exceeds limit."));
+                return Some((
+                    run.id.clone(),
+                    "Workflow history size exceeds limit. (setting: limit.historySize.error)",
+                ));
             }
             if run.head.next_event_id - 1 > limits.history_events_max {
-                return Some((run.id.clone(), "Workflow history count exceeds limit."));
+                return Some((
+                    run.id.clone(),
+                    "Workflow history count exceeds limit. (setting: limit.historyCount.error)",
+                ));
             }
         }
         None
@@ -676,10 +694,16 @@ impl<'a> Draft<'a> {
         let known = self.writing.keys().filter(|run_id| self.before.runs.contains_key(*run_id));
         for run in known.filter_map(|run_id| self.get(run_id)).filter(|run| run.is_running()) {
             if run.head.state_bytes > limits.state_bytes_max {
-                return Some((run.id.clone(), "Workflow mutable state size exceeds limit."));
+                return Some((
+                    run.id.clone(),
+                    "Workflow mutable state size exceeds limit. (setting: limit.mutableStateSize.error)",
+                ));
             }
             if self.batch_bytes(&run.id) > limits.transaction_bytes_max {
-                return Some((run.id.clone(), "Transaction size exceeds limit."));
+                return Some((
+                    run.id.clone(),
+                    "Transaction size exceeds limit. (setting: system.transactionSizeLimit)",
+                ));
             }
         }
         None

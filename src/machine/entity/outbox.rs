@@ -13,6 +13,9 @@
 //! | the reply is applied | receipt | the sender's shard sends [`DropReceipt`] |
 //!
 //! A retryable rejection creates no receipt and is not applied as a reply. The row stays and is delivered again.
+//!
+//! A quota or a quarantine can refuse a start for days. The sender learns of the first such refusal, which makes the
+//! message *blocked*, and may then [`withdraw`] it.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -20,8 +23,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use bristlecone_proto::entity::send::State;
 use bristlecone_proto::entity::{
-    DropReceipt, EntityId, Origin, OutboxReply, Rejection, Reply, StartChild, input, reply::Kind as ReplyKind,
+    DropReceipt, EntityId, Origin, OutboxReply, Rejection, Reply, Send, StartChild, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::{Message, record};
 
@@ -75,13 +79,16 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
         return draft.reject(reply::invalid_argument("outbox reply names a different run than its outbox message"));
     }
     let outcome = match input.reply.as_ref().and_then(|reply| reply.kind.clone()) {
+        Some(ReplyKind::Rejected(rejection)) if is_newly_blocked(&send, &rejection) => {
+            return block(draft, input.sequence, &rejection);
+        }
         Some(ReplyKind::Rejected(rejection)) if is_retryable(&rejection) => return draft.unchanged(reply::done()),
         Some(ReplyKind::Rejected(rejection)) => Err(rejection),
         Some(kind) => Ok(kind),
         None => return draft.reject(reply::not_understood("reply")),
     };
     draft.take_send(input.sequence);
-    let target = send.target.unwrap_or_default();
+    let (state, target) = (send.state(), send.target.unwrap_or_default());
     match send.input.and_then(|input| input.kind) {
         Some(input::Kind::StartChild(message)) => {
             child::on_start_reply(&mut draft, &send.run_id, &message, &target, &outcome);
@@ -93,7 +100,7 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
             external::on_cancel_reply(&mut draft, &send.run_id, &message, &outcome);
         }
         Some(input::Kind::AwaitChild(message)) => child::on_await_reply(&mut draft, &send.run_id, &message, &outcome),
-        Some(input::Kind::ScheduledStart(message)) => schedule::started(&mut draft, &message, &outcome),
+        Some(input::Kind::ScheduledStart(_)) => schedule::started(&mut draft, input.sequence, state, &outcome),
         Some(input::Kind::ScheduledWatch(message)) => schedule::watched(&mut draft, &message, &target, &outcome),
         // Replies to the other messages need no action.
         _ => {}
@@ -101,7 +108,47 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
     draft.finish(reply::done())
 }
 
-/// Withdraws the child starts, signals and cancellations that a closing run sent in this same step, because the run can
+/// Returns whether a start has been refused, for the first time, for a reason that can last. The shard must then pass
+/// the rejection to the sender before it tries again.
+pub fn is_newly_blocked(send: &Send, rejection: &Rejection) -> bool {
+    let kind = send.input.as_ref().and_then(|input| input.kind.as_ref());
+    send.state() == State::Pending
+        && matches!(kind, Some(input::Kind::ScheduledStart(_) | input::Kind::StartChild(_)))
+        && matches!(rejection.cause(), reply::Cause::NoRoom | reply::Cause::Quarantined)
+}
+
+fn block(mut draft: Draft<'_>, sequence: u64, rejection: &Rejection) -> Step {
+    let Some(send) = draft.send_mut(sequence) else { return draft.unchanged(reply::done()) };
+    send.set_state(State::Blocked);
+    if matches!(send.input.as_ref().and_then(|input| input.kind.as_ref()), Some(input::Kind::StartChild(_))) {
+        child::withdraw_if_orphaned(&mut draft, sequence);
+    } else {
+        schedule::blocked(&mut draft, sequence, rejection);
+    }
+    draft.finish(reply::done())
+}
+
+/// Withdraws a start by replacing it with an empty one.
+///
+/// The row cannot just be deleted, because an attempt may have succeeded, or may still be on its way. In the first case
+/// the empty start gets the stored reply. Otherwise it is rejected as invalid, and that receipt stops the late attempt.
+pub(crate) fn withdraw(draft: &mut Draft<'_>, sequence: u64) {
+    let Some(send) = draft.send_mut(sequence) else { return };
+    match send.input.as_mut().and_then(|input| input.kind.as_mut()) {
+        Some(input::Kind::ScheduledStart(start)) => start.request = None,
+        Some(input::Kind::StartChild(start)) => **start = StartChild::default(),
+        _ => return,
+    }
+    send.set_state(State::Withdrawn);
+}
+
+/// Returns the sequence numbers of the run's blocked messages.
+pub(crate) fn blocked_of(draft: &Draft<'_>, run_id: &str) -> Vec<u64> {
+    let sends = draft.entity().sends.iter();
+    sends.filter(|(_, send)| send.state() == State::Blocked && send.run_id == run_id).map(|(at, _)| *at).collect()
+}
+
+/// Deletes the child starts, signals and cancellations that a closing run sent in this same step, because the run can
 /// no longer receive their replies. Returns the initiated event ids of the children that will not be started.
 pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> BTreeSet<i64> {
     let mut children = BTreeSet::new();

@@ -83,7 +83,15 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
 
     /// Iterates over all rows in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        Merge { settled: self.settled.iter().peekable(), changed: self.changed.iter().peekable() }
+        Merge { settled: self.settled.range::<K, _>(..).peekable(), changed: self.changed.range::<K, _>(..).peekable() }
+    }
+
+    /// Iterates in key order over the rows from `first` on.
+    pub fn iter_from(&self, first: K) -> impl Iterator<Item = (&K, &V)> {
+        Merge {
+            settled: self.settled.range(first.clone()..).peekable(),
+            changed: self.changed.range(first..).peekable(),
+        }
     }
 
     /// Iterates over the changed rows as `(key, old value, new value)`.
@@ -167,8 +175,8 @@ impl<T: Clone> core::ops::DerefMut for Shared<T> {
 
 /// Iterates over the settled rows with the overlay applied.
 struct Merge<'a, K, V> {
-    settled: core::iter::Peekable<alloc::collections::btree_map::Iter<'a, K, Arc<V>>>,
-    changed: core::iter::Peekable<alloc::collections::btree_map::Iter<'a, K, Option<Arc<V>>>>,
+    settled: core::iter::Peekable<alloc::collections::btree_map::Range<'a, K, Arc<V>>>,
+    changed: core::iter::Peekable<alloc::collections::btree_map::Range<'a, K, Option<Arc<V>>>>,
 }
 
 impl<'a, K: Ord, V> Iterator for Merge<'a, K, V> {

@@ -43,11 +43,12 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
         root_workflow_id: root.map_or_else(|| entity.encoded_id.clone(), |e| e.workflow_id.clone()),
         root_run_id: root.map_or_else(|| run.id.clone(), |e| e.run_id.clone()),
         priority_key: run.head.listed_priority_key,
+        fairness_key: run.head.listed_fairness_key.clone(),
     }
 }
 
-/// Returns the current priority key of a workflow or a standalone activity, or 0 if it has none.
-pub(super) fn priority_key(run: &Run) -> i32 {
+/// Returns the priority key and fairness key of a workflow or a standalone activity. Unset ones are 0 and empty.
+pub(super) fn priority_keys(run: &Run) -> (i32, &str) {
     let priority = match run.head.standalone.as_deref() {
         Some(known) => {
             let pending = run.activities.iter().next().map(|(_, pending)| pending);
@@ -55,7 +56,7 @@ pub(super) fn priority_key(run: &Run) -> i32 {
         }
         None => run.head.priority.as_ref(),
     };
-    priority.map_or(0, |priority| priority.priority_key)
+    priority.map_or((0, ""), |priority| (priority.priority_key, priority.fairness_key.as_str()))
 }
 
 /// Returns the run's task queue. A standalone activity's queue may have changed since it was started.

@@ -6,6 +6,7 @@
 //! workflow, one workflow task is scheduled at the end. A wake that finds nothing due corrects the deadline row. One
 //! step handles at most [`DUE_PER_STEP_MAX`] items, and the deadline stays due if more remain.
 
+use bristlecone_proto::record::PostponedTimeouts;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -31,13 +32,17 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     if draft.staging().is_some_and(|staging| staging::expiry(staging) <= draft.ctx().now.0) {
         draft.discard_staging();
     }
+    let postponed = postponement(&draft);
+    // This is corrected below if the step leaves due items.
+    let handled_through = draft.ctx().now.0;
+    store_postponement(&mut draft, postponed.map(|it| PostponedTimeouts { handled_through, ..it }));
     let Some(run) = draft.entity().current().filter(|run| run.is_running()) else {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
     };
     let run_id = run.id.clone();
     let soft_due = deadline::soft(run).is_some_and(|at| at <= now);
-    let due = deadline::due(run, now, DUE_PER_STEP_MAX);
+    let due = deadline::due(run, now, postponed, DUE_PER_STEP_MAX);
     if !soft_due && due.is_empty() {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
@@ -53,7 +58,7 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
         draft.begin_transition(&run_id);
     }
     // Beginning the transition persisted any soft start or speculative task, whose timeout may now be due as well.
-    let mut due = deadline::due(draft.run(&run_id), now, DUE_PER_STEP_MAX + 1);
+    let mut due = deadline::due(draft.run(&run_id), now, postponed, DUE_PER_STEP_MAX + 1);
     let next = if due.len() > DUE_PER_STEP_MAX { due.pop() } else { None };
     let mut wants_task = unclaimed && handle(&mut draft, &run_id, DueItem::TaskScheduleToStart);
     for (_, item) in due {
@@ -67,6 +72,7 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
         }
     }
     if next.is_some() {
+        store_postponement(&mut draft, postponed);
         draft.continue_later();
     }
     // If another timer is due, leave the workflow task to the step that fires it. A task scheduled now could start
@@ -75,6 +81,18 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
         draft.schedule_workflow_task(&run_id);
     }
     draft.finish(reply::done())
+}
+
+/// Returns the state from which a wake continues during the grace period after a hold, and `None` at other times.
+fn postponement(draft: &Draft<'_>) -> Option<PostponedTimeouts> {
+    let until = draft.ctx().timeouts_postponed_until()?.0;
+    Some(PostponedTimeouts { until, ..draft.record()?.postponed_timeouts.unwrap_or_default() })
+}
+
+fn store_postponement(draft: &mut Draft<'_>, postponed: Option<PostponedTimeouts>) {
+    if draft.record().is_some_and(|record| record.postponed_timeouts != postponed) {
+        draft.record_mut().postponed_timeouts = postponed;
+    }
 }
 
 /// Returns whether this wake only offers a standalone activity's next attempt. That is not counted as a transition, so

@@ -116,6 +116,7 @@ pub(super) fn fault(run: &Run, event: &HistoryEvent, has_all_pending: bool) -> O
         (!(-TASK_ID_MAX..TASK_ID_MAX).contains(&event.task_id), "its task id is out of range"),
         (!run.is_running(), "the run has already closed"),
         (is_start && event.event_id != 1, "the run has already started"),
+        (task_queue(attributes) == Some(validate::INTERNAL_TASK_QUEUE), "it uses the internal task queue"),
     ];
     if let Some((_, text)) = faults.into_iter().find(|(applies, _)| *applies) {
         return Some(text.into());
@@ -127,6 +128,16 @@ pub(super) fn fault(run: &Run, event: &HistoryEvent, has_all_pending: bool) -> O
 /// Returns whether a time is normalized, and can be expressed in Unix nanoseconds.
 pub(super) fn is_valid_time(time: &Timestamp) -> bool {
     (0..i64::MAX / SECOND).contains(&time.seconds) && (0..SECOND).contains(&i64::from(time.nanos))
+}
+
+/// Returns the task queue of the activity or the child that an event begins.
+fn task_queue(attributes: &A) -> Option<&str> {
+    let queue = match attributes {
+        A::ActivityTaskScheduledEventAttributes(a) => &a.task_queue,
+        A::StartChildWorkflowExecutionInitiatedEventAttributes(a) => &a.task_queue,
+        _ => return None,
+    };
+    Some(&queue.as_ref()?.name)
 }
 
 /// Returns what an event continues or ends, the id of the event that began it, and whether it is pending.

@@ -13,7 +13,7 @@ use super::events;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, current_queue};
 use crate::time::{UnixNanos, duration_nanos, nanos};
-use crate::validate::json;
+use crate::validate::{INTERNAL_TASK_QUEUE, json};
 use crate::workflow::event::{self, Link};
 use crate::workflow::{fold, reset};
 use crate::{activity, callback, reply};
@@ -249,6 +249,9 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
     let times = [known.first_scheduled_time, known.scheduled_time, known.started_time, known.last_heartbeat_time];
     if !times.iter().flatten().all(events::is_valid_time) {
         return Err(invalid("has an invalid time"));
+    }
+    if known.task_queue == INTERNAL_TASK_QUEUE {
+        return Err(invalid("has the internal task queue"));
     }
     let Some(folded) = run.activities.get(&id).cloned() else {
         return if is_open { Err(invalid("has no such pending activity in the history")) } else { Ok(()) };

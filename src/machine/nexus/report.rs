@@ -97,12 +97,13 @@ fn check_sizes(input: &CompleteNexusOperation, limits: &Limits) -> Result<(), Re
     let (length, limit) = (input.operation_token.len(), limits.nexus.token_bytes_max);
     if length > limit {
         return Err(reply::invalid_argument(format!(
-            "operation token length exceeds allowed limit ({length}/{limit})"
+            "operation token length exceeds allowed limit ({length}/{limit}) \
+             (setting: component.nexusoperations.limit.operation.token.length)"
         )));
     }
     let result = input.outcome.as_ref().and_then(|outcome| outcome.result.as_ref());
     if !validate::blob_fits(validate::encoded_len(result), limits) {
-        return Err(reply::invalid_argument("result exceeds size limit"));
+        return Err(reply::invalid_argument("result exceeds size limit (setting: limit.blobSize.error)"));
     }
     Ok(())
 }

@@ -69,7 +69,7 @@ pub fn input(started: &WorkflowExecutionStartedEventAttributes) -> Option<Payloa
 /// # Errors
 /// `INVALID_ARGUMENT` if the operation id is missing or too long, or the run id is neither empty nor a UUID.
 pub fn check_ids(operation_id: &str, run_id: &str, limits: &Limits) -> Result<(), Rejection> {
-    required(operation_id, "operation_id", limits.id_bytes_max)?;
+    required(operation_id, "operation_id", limits.id_bytes_max, "limit.maxIDLength")?;
     if !run_id.is_empty() && !ids::is_uuid(run_id) {
         return Err(reply::invalid_argument("run_id is not a valid UUID"));
     }
@@ -204,14 +204,18 @@ fn validate_request(
         .capped(nexus.schedule_to_close_ms_max.saturating_mul(NANOS_PER_MS));
     let (bytes, limit) = (validate::encoded_len(request.input.as_ref()), ctx.limits.blob_bytes_max);
     if bytes > limit {
-        return Err(reply::invalid_argument(format!("input exceeds size limit. Length={bytes} Limit={limit}")));
+        return Err(reply::invalid_argument(format!(
+            "input exceeds size limit. Length={bytes} Limit={limit} (setting: limit.blobSize.error)"
+        )));
     }
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(reply::invalid_argument)?;
     let nexus_header = request::header(&request.nexus_header, nexus).map_err(|error| match error {
         BadHeader::Disallowed(name) => {
             reply::invalid_argument(format!("nexus_header contains a disallowed key: {name:?}"))
         }
-        BadHeader::TooLarge => reply::invalid_argument("nexus_header exceeds size limit"),
+        BadHeader::TooLarge => reply::invalid_argument(
+            "nexus_header exceeds size limit (setting: component.nexusoperations.limit.header.size)",
+        ),
     })?;
     check_attached(draft, request)?;
     let endpoint = &request.endpoint;
@@ -231,12 +235,24 @@ fn validate_request(
 }
 
 fn check_names(request: &Request, limits: &Limits) -> Result<(), Rejection> {
-    check_length(&request.request_id, "request_id", limits.id_bytes_max)?;
-    required(&request.operation_id, "operation_id", limits.id_bytes_max)?;
-    check_length(&request.identity, "identity", limits.id_bytes_max)?;
-    required(&request.endpoint, "endpoint", usize::MAX)?;
-    required(&request.service, "service", limits.nexus.service_bytes_max)?;
-    required(&request.operation, "operation", limits.nexus.operation_bytes_max)
+    check_length(&request.request_id, "request_id", limits.id_bytes_max, "limit.maxIDLength")?;
+    required(&request.operation_id, "operation_id", limits.id_bytes_max, "limit.maxIDLength")?;
+    check_length(&request.identity, "identity", limits.id_bytes_max, "limit.maxIDLength")?;
+    if request.endpoint.is_empty() {
+        return Err(reply::invalid_argument("endpoint is required"));
+    }
+    required(
+        &request.service,
+        "service",
+        limits.nexus.service_bytes_max,
+        "component.nexusoperations.limit.service.name.length",
+    )?;
+    required(
+        &request.operation,
+        "operation",
+        limits.nexus.operation_bytes_max,
+        "component.nexusoperations.limit.operation.name.length",
+    )
 }
 
 /// Validates the search attributes, callbacks, links and on-conflict options.
@@ -245,6 +261,7 @@ fn check_attached(draft: &Draft<'_>, request: &mut Request) -> Result<(), Reject
     validate::search_attributes::check(attributes, ctx).map_err(reply::invalid_argument)?;
     validate::search_attributes::check_size(attributes, ctx.limits).map_err(reply::invalid_argument)?;
     callback::check(&mut request.completion_callbacks, &mut request.links, Subject::NexusOperation, ctx)?;
+    attach::check_link_count(0, &request.links, Subject::NexusOperation, ctx.limits)?;
     let options = request.on_conflict_options.unwrap_or_default();
     if options.attach_completion_callbacks && !options.attach_request_id {
         return Err(reply::invalid_argument("attaching request ID is required for attaching completion callbacks"));
@@ -252,9 +269,9 @@ fn check_attached(draft: &Draft<'_>, request: &mut Request) -> Result<(), Reject
     Ok(())
 }
 
-fn required(value: &str, field: &str, bytes_max: usize) -> Result<(), Rejection> {
+fn required(value: &str, field: &str, bytes_max: usize, setting: &str) -> Result<(), Rejection> {
     if value.is_empty() {
         return Err(reply::invalid_argument(format!("{field} is required")));
     }
-    check_length(value, field, bytes_max)
+    check_length(value, field, bytes_max, setting)
 }

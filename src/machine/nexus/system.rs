@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use crate::entity::draft::Draft;
 use crate::workflow::signal_with_start;
-use crate::{reply, validate};
+use crate::{Limits, reply, validate};
 
 /// The name of the endpoint.
 pub const ENDPOINT: &str = "__temporal_system";
@@ -59,13 +59,22 @@ pub(crate) fn check(draft: &Draft<'_>, command: &ScheduleNexusOperationCommandAt
     }
     let request =
         decode_input(command.input.as_ref(), |data, is_json| ctx.namespaces.decode_system_input(data, is_json))?;
-    if !ctx.limits.nexus.signal_with_start {
+    check_allowed(&request, ctx.limits)?;
+    check_reserved_fields(&request, &ctx.namespace.name).map_err(reply::invalid_argument)?;
+    signal_with_start::checked(draft, &request).map(drop)
+}
+
+/// Makes the checks that the target workflow does not make. The handler repeats them, because the operation may come
+/// from an imported history.
+///
+/// # Errors
+/// `UNIMPLEMENTED` if the operation is disabled, and `INVALID_ARGUMENT` if the request names the internal task queue.
+pub fn check_allowed(request: &Request, limits: &Limits) -> Result<(), Rejection> {
+    if !limits.nexus.signal_with_start {
         return Err(reply::plain(reply::code::UNIMPLEMENTED, "SignalWithStart operation is disabled"));
     }
-    check_reserved_fields(&request, &ctx.namespace.name).map_err(reply::invalid_argument)?;
     let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
-    validate::internal_queue_access(queue, "").map_err(reply::invalid_argument)?;
-    signal_with_start::checked(draft, &request).map(drop)
+    validate::internal_queue_access(queue, "").map_err(reply::invalid_argument)
 }
 
 /// Checks the fields that the server fills in when it makes the call.

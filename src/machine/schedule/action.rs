@@ -6,12 +6,14 @@
 //! | the workflow closes before the reply to its start arrives | the close message also confirms the start |
 //! | the start is rejected, for example because the id is in use | the action is dropped and not counted |
 //! | the workflow is retried, continued as new or reset | only its last run sends a close message |
-//! | the schedule is deleted | messages already sent take effect, and their replies are ignored |
+//! | the start is blocked, for example by a quota | it waits, and may be withdrawn (`waiting.rs`) |
+//! | the schedule is deleted | the other messages already sent take effect, and their replies are ignored |
 
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use bristlecone_proto::entity::send::State;
 use bristlecone_proto::entity::{
     EntityId, Rejection, ScheduledClosed, ScheduledStart, ScheduledWatch, input, reply::Kind as ReplyKind,
 };
@@ -29,7 +31,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bristlecone_proto::{Message, record};
 use jiff::Timestamp;
 
-use super::{Missed, advance};
+use super::{Missed, advance, catchup_window, waiting};
 use crate::entity::draft::Draft;
 use crate::stuck::PAUSED_BY_FAILURE;
 use crate::time::{SECOND, UnixNanos, nanos, timestamp};
@@ -42,7 +44,7 @@ pub(super) const RECENT_ACTIONS: usize = 10;
 /// A result or failure is passed to the next run only if it is at least this far below the blob size limit.
 const OVERHEAD_BYTES: usize = 1_024;
 /// How much of the message of a rejected start is kept.
-const REJECTION_CHARS_MAX: usize = 200;
+pub(super) const REJECTION_CHARS_MAX: usize = 200;
 
 // ---------------------------------------------------------------- sent by the schedule
 
@@ -104,9 +106,18 @@ pub(super) fn send_start(
     let action = draft.record_mut().next_send;
     let message = ScheduledStart { schedule: Some(draft.id().clone()), action, request: Some(request) };
     send(draft, &workflow_id, input::Kind::ScheduledStart(message.into()));
+    // An action may outlast its window while it waits for an earlier run. It then gets a new one, like a manual action.
+    let (now, due) = (draft.now(), start.actual_time.as_ref().map_or(0, nanos));
+    let has_new_window = start.manual || (!overlapping && now.saturating_sub(due) > catchup_window(&schedule));
     if let Some(schedule) = draft.schedule_mut() {
-        let schedule_time = start.actual_time;
-        schedule.head.starting.push(record::ScheduleStarting { action, workflow_id, schedule_time, overlapping });
+        schedule.head.starting.push(record::ScheduleStarting {
+            action,
+            workflow_id,
+            schedule_time: start.actual_time,
+            overlapping,
+            buffered: Some(*start),
+            window_start: Some(timestamp(if has_new_window { now } else { due })),
+        });
     }
 }
 
@@ -293,13 +304,18 @@ fn is_for_run(message: &ScheduledClosed, first_run_id: &str) -> bool {
 
 // ---------------------------------------------------------------- handled by the schedule
 
-/// Handles the reply to a `ScheduledStart`.
-pub(crate) fn started(draft: &mut Draft<'_>, message: &ScheduledStart, outcome: &Result<ReplyKind, Rejection>) {
+/// Handles the reply to the `ScheduledStart` of `action`, whose message was in `state`.
+pub(crate) fn started(draft: &mut Draft<'_>, action: u64, state: State, outcome: &Result<ReplyKind, Rejection>) {
     let now = draft.now();
+    let Some(starting) = draft.schedule_mut().and_then(|it| take_starting(&mut it.head, action)) else { return };
+    if state != State::Pending {
+        waiting::drop_late_behind(draft, &starting);
+    }
     let Some(schedule) = draft.schedule_mut() else { return };
-    let Some(starting) = take_starting(&mut schedule.head, message.action) else { return };
     if let Ok(ReplyKind::Start(response)) = outcome {
         record_start(&mut schedule.head, starting, &response.run_id, now);
+    } else if state == State::Withdrawn {
+        waiting::withdrawn(draft, &starting);
     } else {
         if let Err(rejection) = outcome {
             schedule.head.rejected_starts = schedule.head.rejected_starts.saturating_add(1);
@@ -364,7 +380,9 @@ fn record_start(head: &mut record::ScheduleHead, starting: record::ScheduleStart
         start_workflow_result: Some(execution),
         start_workflow_status: Status::Running.into(),
     });
-    if !overlapping {
+    if overlapping {
+        head.overlapping_runs = head.overlapping_runs.saturating_add(1);
+    } else {
         let first_run_id = run_id.to_string();
         head.running.push(record::ScheduleRunning { workflow_id, first_run_id, ..Default::default() });
     }
@@ -382,6 +400,7 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
     let recent = head.recent_actions.iter_mut().find(|action| action.start_workflow_result.as_ref() == Some(execution));
     // A close can be reported twice: by its own message, and in the reply to a `ScheduledWatch`.
     let is_repeated = recent.as_ref().is_some_and(|action| action.start_workflow_status == message.status);
+    let was_open = recent.as_ref().is_none_or(|action| action.start_workflow_status() == Status::Running);
     if let Some(action) = recent {
         action.start_workflow_status = message.status;
     }
@@ -393,7 +412,10 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
         _ => {}
     }
     let running = head.running.iter().position(|run| run.first_run_id == execution.run_id);
-    let Some(running) = running else { return };
+    let Some(running) = running else {
+        head.overlapping_runs = head.overlapping_runs.saturating_sub(was_open.into());
+        return;
+    };
     head.running.remove(running);
     let policies = schedule.definition.policies.unwrap_or_default();
     let state = head.state.get_or_insert_default();

@@ -7,10 +7,10 @@ use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
 use bristlecone_proto::{Message, record};
 
 use super::describe::{FutureTimes, future_times};
-use super::{ActionTime, BUFFER_MAX, action, overlap, seed, spend, start_workflow, time_skipping};
+use super::{ActionTime, action, catchup_window, overlap, seed, spend, start_workflow, time_skipping, waiting};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
-use crate::time::{SECOND, UnixNanos, duration_nanos, nanos, timestamp};
+use crate::time::{NANOS_PER_MS, SECOND, UnixNanos, duration_nanos, nanos, timestamp};
 
 /// Maximum number of due times that one step processes. The next step handles the rest.
 const TIMES_MAX: usize = 10_000;
@@ -23,8 +23,6 @@ const SEARCH_BACKOFF: i64 = SECOND / 10;
 const CHECKPOINT_PROBES: usize = 1_000;
 /// Maximum number of backfill times that one step buffers.
 const BACKFILL_TIMES_MAX: usize = 100;
-/// Backfills stop at half the buffer, which leaves space for regular actions.
-const BACKFILL_BUFFER_MAX: usize = BUFFER_MAX / 2;
 /// Maximum number of starts in flight.
 const STARTS_MAX: usize = 100;
 /// Maximum total size of the starts in flight. Each carries the workflow's input, and a step's messages must fit in
@@ -32,10 +30,8 @@ const STARTS_MAX: usize = 100;
 const STARTS_BYTES_MAX: usize = 8 << 20;
 /// Maximum total size of the starts that one step sends. The remaining starts are sent when the replies arrive.
 const STEP_STARTS_BYTES_MAX: usize = 1 << 20;
-/// Delay before retrying starts that were held back because the node was low on memory.
-const MEMORY_BACKOFF: i64 = SECOND / 2;
-/// How long a schedule with no actions left is kept.
-const RETENTION: i64 = 7 * 24 * 3_600 * SECOND;
+/// Delay before retrying starts that were deferred because the node was low on memory or the cluster was held.
+const DEFERRAL: i64 = SECOND / 2;
 
 /// The reason why a due action did not start a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,8 +67,9 @@ pub(super) fn run(draft: &mut Draft<'_>) {
     let mut probes = STEP_PROBES;
     let caught_up = buffer_due_times(draft, &mut probes);
     buffer_backfills(draft, &mut probes);
-    let is_held = drain_buffer(draft);
-    set_deadline(draft, caught_up, is_held, probes);
+    waiting::review(draft);
+    let is_deferred = drain_buffer(draft);
+    set_deadline(draft, caught_up, is_deferred, probes);
 }
 
 /// Processes due actions under the current definition. Call this before changing the schedule. After a failover, a
@@ -94,7 +91,7 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
         set_processed(draft, now);
         return true;
     }
-    let window = duration_nanos(schedule.definition.policies.as_ref().and_then(|p| p.catchup_window.as_ref()));
+    let window = catchup_window(schedule);
     let updated = schedule.head.update_time.as_ref().map_or(i64::MIN, nanos);
     let processed = schedule.head.processed.as_ref().map_or(now, nanos);
     let mut search = spec.after(&seed, processed, *probes).until(now);
@@ -143,9 +140,10 @@ fn set_processed(draft: &mut Draft<'_>, at: UnixNanos) {
 
 /// Adds an action to the buffer, or counts it as missed if the buffer is full.
 pub(super) fn buffer(draft: &mut Draft<'_>, at: ActionTime, overlap_policy: ScheduleOverlapPolicy, manual: bool) {
+    let buffer_max = draft.ctx().limits.schedules.buffer_max;
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
-    if head.buffered.len() >= BUFFER_MAX {
+    if head.buffered.len() >= buffer_max {
         return record_miss(draft, Missed::BufferFull);
     }
     head.buffered.push(record::ScheduleBuffered {
@@ -166,11 +164,12 @@ fn buffer_backfills(draft: &mut Draft<'_>, probes: &mut usize) {
     let Some(schedule) = &draft.entity().schedule else { return };
     let Ok(spec) = schedule.spec.clone() else { return };
     let seed = seed(draft, schedule);
-    let mut left = BACKFILL_TIMES_MAX;
+    let room = draft.ctx().limits.schedules.buffer_max.saturating_sub(schedule.head.buffered.len());
+    let mut left = BACKFILL_TIMES_MAX.min(room.div_ceil(2));
     while left > 0
         && *probes > 0
         && let Some(schedule) = &draft.entity().schedule
-        && schedule.head.buffered.len() < BACKFILL_BUFFER_MAX
+        && schedule.head.buffered.len() < backfill_buffer_max(draft)
         && let Some(backfill) = schedule.head.backfills.first().copied()
     {
         let end = backfill.end_time.as_ref().map_or(0, nanos);
@@ -198,7 +197,7 @@ fn buffer_backfills(draft: &mut Draft<'_>, probes: &mut usize) {
 
 /// Starts the buffered actions that the overlap policies allow.
 ///
-/// Returns `true` if the caller must arrange a retry. That is the case if low memory prevented the starts and no
+/// Returns `true` if the caller must arrange a retry. That is the case if the step may send no starts and no
 /// earlier start is in flight, because then no reply will arrive to trigger another attempt.
 fn drain_buffer(draft: &mut Draft<'_>) -> bool {
     let mut workflow_bytes = None;
@@ -232,6 +231,13 @@ fn drain_buffer(draft: &mut Draft<'_>) -> bool {
         } else {
             overlap::plan(&head.buffered, is_running, default)
         };
+        // An action that could not start must not end the run that it would replace.
+        let can_replace = |policy: ScheduleOverlapPolicy| {
+            let mut startable = plan.kept.iter().filter(|start| start.manual || takes_actions(schedule));
+            !draft.ctx().namespace.is_deprecated && startable.any(|start| overlap::policy(start, default) == policy)
+        };
+        let terminates = plan.terminate && can_replace(ScheduleOverlapPolicy::TerminateOther);
+        let cancels = plan.cancel && can_replace(ScheduleOverlapPolicy::CancelOther);
         // Starts beyond the limit go back to the front of the buffer.
         let later = plan.overlapping.split_off(plan.overlapping.len().min(capacity));
         drop(plan.kept.splice(0..0, later));
@@ -251,9 +257,9 @@ fn drain_buffer(draft: &mut Draft<'_>) -> bool {
                 dropped = true;
             }
         }
-        if plan.terminate {
+        if terminates {
             action::send_terminate(draft);
-        } else if plan.cancel {
+        } else if cancels {
             action::send_cancel(draft);
         }
         if !dropped {
@@ -311,37 +317,44 @@ fn consume_action(draft: &mut Draft<'_>, manual: bool) -> bool {
     true
 }
 
-/// Sets the schedule's next deadline, or removes the schedule if it is idle and its retention has expired.
-fn set_deadline(draft: &mut Draft<'_>, caught_up: bool, is_held: bool, probes: usize) {
+/// Sets the schedule's next deadline, which for an idle schedule is the time of its removal.
+fn set_deadline(draft: &mut Draft<'_>, caught_up: bool, is_deferred: bool, probes: usize) {
     let now = draft.now();
     let Some(schedule) = &draft.entity().schedule else { return };
-    let next = if !caught_up || can_backfill(schedule) {
+    let next = if !caught_up || can_backfill(draft, schedule) {
         Some(if probes == 0 { now.saturating_add(SEARCH_BACKOFF) } else { now })
     } else {
         next_time(draft, schedule, probes)
     };
-    let retry = is_held.then(|| now.saturating_add(MEMORY_BACKOFF));
-    let next = time_skipping::advance(draft, next.into_iter().chain(retry).min());
-    let Some(schedule) = &draft.entity().schedule else { return };
-    let wake = next.or_else(|| removal_time(schedule));
-    if next.is_none() && wake.is_some_and(|wake| wake <= now) {
-        draft.set_schedule(None);
-        return;
-    }
-    let wake = wake.map(timestamp);
-    if let Some(schedule) = draft.schedule_mut()
-        && schedule.head.wake != wake
-    {
-        schedule.head.wake = wake;
-    }
+    let retry = is_deferred.then(|| now.saturating_add(DEFERRAL));
+    let expiry = waiting::next_expiry(draft).map(|at| at.max(now));
+    let next = time_skipping::advance(draft, [next, retry, expiry].into_iter().flatten().min());
+    let waiting_starts = u32::try_from(waiting::starts(draft).count()).unwrap_or(u32::MAX);
+    let period = draft.ctx().limits.schedules.idle_ms.saturating_mul(NANOS_PER_MS);
+    let Some(schedule) = draft.schedule_mut() else { return };
+    let head = &mut *schedule.head;
+    // A spec that no longer compiles has no next time, but its owner can still repair it.
+    let is_idle = next.is_none() && schedule.spec.is_ok() && time_skipping::is_idle(head) && head.overlapping_runs == 0;
+    let announced = head.idle_since.and(head.listing).and_then(|listing| listing.idle_close_time);
+    head.idle_since = (is_idle && period > 0).then(|| head.idle_since.unwrap_or_else(|| timestamp(now)));
+    let end = |since| nanos(&since).saturating_add(period).max(announced.as_ref().map_or(0, nanos));
+    let idle_close_time = head.idle_since.map(end).map(timestamp);
+    head.listing = Some(record::ScheduleListing { idle_close_time, waiting_starts });
+    head.are_starts_deferred = is_deferred;
+    head.wake = next.map(timestamp).or(idle_close_time);
+}
+
+/// Backfills stop at half the buffer, which leaves space for regular actions.
+fn backfill_buffer_max(draft: &Draft<'_>) -> usize {
+    draft.ctx().limits.schedules.buffer_max.div_ceil(2)
 }
 
 /// Returns whether a pending backfill can make progress now.
-fn can_backfill(schedule: &Schedule) -> bool {
+fn can_backfill(draft: &Draft<'_>, schedule: &Schedule) -> bool {
     let head = &schedule.head;
     !head.backfills.is_empty()
         && schedule.spec.is_ok()
-        && head.buffered.len() < BACKFILL_BUFFER_MAX
+        && head.buffered.len() < backfill_buffer_max(draft)
         && head.starting.len() < STARTS_MAX
         && !head.running.iter().any(|run| run.asked)
 }
@@ -354,18 +367,4 @@ fn next_time(draft: &Draft<'_>, schedule: &Schedule, probes: usize) -> Option<Un
     let FutureTimes { times, stopped_at, probes } = future_times(schedule, &seed(draft, schedule), 0, 1, probes);
     spend(draft, probes);
     times.first().copied().or(stopped_at.map(|at| at.max(draft.now().saturating_add(SEARCH_BACKOFF))))
-}
-
-/// Returns when the schedule will be removed if it stays idle.
-fn removal_time(schedule: &Schedule) -> Option<UnixNanos> {
-    let head = &schedule.head;
-    if head.state.as_ref().is_some_and(|state| state.paused) || !head.backfills.is_empty() || !head.starting.is_empty()
-    {
-        return None;
-    }
-    let last_action = head.recent_actions.last().and_then(|action| action.actual_time);
-    // A fast-forward must not remove the schedule before its caller has seen it complete.
-    let skipped_to = head.time_skipping.as_ref().and_then(|skipping| skipping.fast_forward_target);
-    let last = [last_action, head.create_time, head.update_time, skipped_to].iter().flatten().map(nanos).max();
-    last.map(|last| last.saturating_add(RETENTION))
 }

@@ -3,6 +3,7 @@
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
+use bristlecone_proto::entity::send::State;
 use bristlecone_proto::entity::{EntityId, ScheduleDescription, reply::Kind};
 use bristlecone_proto::temporal::api::common::v1::{Payload, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
@@ -12,9 +13,11 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeScheduleResponse;
 use bristlecone_proto::{Message, record};
 use bytes::Bytes;
+use jiff::Timestamp;
 
 use super::{
-    NAMESPACE_DIVISION, READ_PROBES, advance, complete_ranges, conflict_token, not_found, seed, spend, start_workflow,
+    NAMESPACE_DIVISION, READ_PROBES, Spec, advance, complete_ranges, conflict_token, is_paused, not_found, seed,
+    seed_of, spend, start_workflow, waiting,
 };
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
@@ -28,6 +31,17 @@ use crate::{Step, payload, reply, stuck};
 pub const LIST_INFO: &str = "ScheduleInfo";
 /// The workflow type in a schedule's visibility record.
 pub const WORKFLOW_TYPE: &str = "temporal-sys-scheduler-workflow";
+/// The `Datetime` search attribute with the time of the next action. Queries omit the prefix `Temporal` from this name
+/// and the next three. It keeps them apart from custom attributes.
+pub const NEXT_ACTION_TIME: &str = "TemporalScheduleNextActionTime";
+/// The `Datetime` search attribute with the time at which an idle schedule will be removed.
+pub const IDLE_CLOSE_TIME: &str = "TemporalScheduleIdleCloseTime";
+/// The `Int` search attribute with the number of open workflows.
+pub const RUNNING_WORKFLOWS: &str = "TemporalScheduleRunningWorkflowCount";
+/// The `Int` search attribute with the number of actions that wait to start.
+pub const BUFFERED_STARTS: &str = "TemporalScheduleBufferedStartsCount";
+/// A search attribute that is present if the visibility record has only a part of the spec.
+pub const PARTIAL_SPEC: &str = "TemporalScheduleSpecIsPartial";
 
 const FUTURE_TIMES: usize = 10;
 const LISTED_TIMES: usize = 5;
@@ -36,6 +50,8 @@ const LISTED_ACTIONS: usize = 5;
 const LISTED_SPECS: usize = 10;
 /// Search budget for the future times in a visibility record. Every step that changes a schedule runs two searches.
 const LISTED_PROBES: usize = 10_000;
+/// Search budget for refreshing those times. One page of a list can need a thousand such searches.
+const REFRESH_PROBES: usize = 1_000;
 
 /// The result of a search for a schedule's next action times.
 #[derive(Debug, Default)]
@@ -66,7 +82,8 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
         missed_catchup_window: head.missed_catchup_window,
         overlap_skipped: head.overlap_skipped,
         buffer_dropped: head.buffer_dropped,
-        buffer_size: i64::try_from(head.buffered.len()).unwrap_or(i64::MAX),
+        buffer_size: buffer_size(head),
+        state_size_bytes: count(definition.encoded_len() + head.encoded_len() + schedule.result.encoded_len()),
         running_workflows: head.running.iter().map(execution).collect(),
         recent_actions: head.recent_actions.clone(),
         future_action_times: times.into_iter().map(timestamp).collect(),
@@ -74,7 +91,6 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
         update_time: head.update_time,
         invalid_schedule_error: schedule.spec.as_ref().err().cloned().unwrap_or_default(),
         time_skipping_info: head.time_skipping.as_deref().map(|skipping| time_skipping::info(skipping, draft.now())),
-        ..ScheduleInfo::default()
     };
     let response = DescribeScheduleResponse {
         schedule: Some(ApiSchedule {
@@ -88,7 +104,8 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
         search_attributes: definition.search_attributes.clone(),
         conflict_token: conflict_token(head.conflict_token),
     };
-    let unsettled = !head.starting.is_empty() || head.running.iter().any(|run| run.asked);
+    let unsettled = waiting::in_flight(&draft).any(|(_, state)| state != State::Blocked)
+        || head.running.iter().any(|run| run.asked);
     let description = ScheduleDescription { response: Some(response), unsettled };
     draft.unchanged(reply::of(Kind::Schedule(description.into())))
 }
@@ -124,23 +141,56 @@ pub(crate) fn visibility_record_charged(draft: &Draft<'_>, schedule: &Schedule) 
     record_with(draft.id(), schedule, future.times)
 }
 
+/// Replaces the past action times in a paused schedule's list entry, which is not rewritten as time passes. If the
+/// entry has only a part of the spec ([`PARTIAL_SPEC`]), they are just removed.
+pub fn refresh_listed_times(
+    info: &mut ScheduleListInfo,
+    (namespace_id, schedule_id): (&str, &str),
+    is_spec_partial: bool,
+    now: UnixNanos,
+) {
+    let times = &mut info.future_action_times;
+    if !info.paused || times.first().is_none_or(|first| nanos(first) > now) {
+        return;
+    }
+    match info.spec.as_ref().filter(|_| !is_spec_partial).and_then(|spec| Spec::new(spec).ok()) {
+        Some(spec) => {
+            let seed = seed_of(namespace_id, schedule_id);
+            let search = spec.after(&seed, now, REFRESH_PROBES);
+            *times = search.take(times.len()).map(|next| timestamp(next.actual)).collect();
+        }
+        None => times.retain(|time| nanos(time) > now),
+    }
+}
+
 fn listed_times(entity: &EntityId, schedule: &Schedule) -> FutureTimes {
-    let seed = alloc::format!("{}-{}", entity.namespace_id, schedule.definition.schedule_id);
+    let seed = seed_of(&entity.namespace_id, &schedule.definition.schedule_id);
     future_times(schedule, &seed, 0, LISTED_TIMES, LISTED_PROBES)
 }
 
 fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) -> record::Visibility {
     let (definition, head) = (&schedule.definition, &schedule.head);
+    let next = times.first().copied();
     let mut memo = definition.memo.clone().unwrap_or_default();
     memo.fields.insert(LIST_INFO.to_string(), bytes_payload(&list_info(schedule, times)));
     let attributes = with_registered_types(definition.search_attributes.as_ref(), &definition.registered_types);
     let mut attributes = attributes.unwrap_or_default();
-    let paused = head.state.as_ref().is_some_and(|state| state.paused);
+    let paused = is_paused(head);
     for (name, kind, value) in [
         ("TemporalNamespaceDivision", "Keyword", alloc::format!("{NAMESPACE_DIVISION:?}")),
         ("TemporalSchedulePaused", "Bool", paused.to_string()),
     ] {
         attributes.indexed_fields.insert(name.to_string(), payload::search_attribute(kind, value));
+    }
+    if let Some(listing) = head.listing {
+        let progress = [
+            (NEXT_ACTION_TIME, next.filter(|_| !paused).and_then(datetime)),
+            (IDLE_CLOSE_TIME, listing.idle_close_time.as_ref().map(nanos).and_then(datetime)),
+            (RUNNING_WORKFLOWS, Some(payload::int(count(head.running.len()) + i64::from(head.overlapping_runs)))),
+            (BUFFERED_STARTS, Some(payload::int(buffer_size(head)))),
+            (PARTIAL_SPEC, definition.spec.as_ref().is_some_and(is_listed_in_part).then(|| payload::int(1))),
+        ];
+        attributes.indexed_fields.extend(progress.into_iter().filter_map(|(name, value)| Some((name.into(), value?))));
     }
     stuck::add_attribute(&stuck::of_schedule(head), &mut attributes);
     record::Visibility {
@@ -183,6 +233,25 @@ fn list_info(schedule: &Schedule, times: Vec<UnixNanos>) -> ScheduleListInfo {
         future_action_times: times.into_iter().map(timestamp).collect(),
         ..ScheduleListInfo::default()
     }
+}
+
+fn is_listed_in_part(spec: &ScheduleSpec) -> bool {
+    let longest = spec.structured_calendar.len().max(spec.interval.len()).max(spec.exclude_structured_calendar.len());
+    longest > LISTED_SPECS || !spec.timezone_data.is_empty()
+}
+
+/// Returns the number of actions that wait, in the buffer or in the outbox.
+fn buffer_size(head: &record::ScheduleHead) -> i64 {
+    count(head.buffered.len()) + head.listing.map_or(0, |listing| i64::from(listing.waiting_starts))
+}
+
+fn count(number: usize) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+fn datetime(at: UnixNanos) -> Option<Payload> {
+    let at = Timestamp::from_nanosecond(at.into()).ok()?;
+    Some(payload::search_attribute("Datetime", alloc::format!("\"{at}\"")))
 }
 
 fn first<T: Clone>(all: &[T]) -> Vec<T> {

@@ -79,8 +79,8 @@ fn pending_target(head: &ScheduleHead) -> Option<UnixNanos> {
 
 /// Returns whether only the passing of time, or a new request, can advance the schedule. Workflows that were started
 /// with the policy `ALLOW_ALL` are not in `running`, and so do not hold the clock.
-fn is_idle(head: &ScheduleHead) -> bool {
-    !head.state.as_ref().is_some_and(|state| state.paused)
+pub(super) fn is_idle(head: &ScheduleHead) -> bool {
+    !super::is_paused(head)
         && head.backfills.is_empty()
         && head.buffered.is_empty()
         && head.starting.is_empty()

@@ -37,7 +37,9 @@ pub(crate) fn complete(
     for (value, what) in [(command.activity_id.as_str(), "activityId"), (activity_type, "activityType")] {
         if value.len() > limits.id_bytes_max {
             let (length, limit) = (value.len(), limits.id_bytes_max);
-            return Err(format!("{what} exceeds length limit. Length={length} Limit={limit}"));
+            return Err(format!(
+                "{what} exceeds length limit. Length={length} Limit={limit} (setting: limit.maxIDLength)"
+            ));
         }
     }
     priority(command.priority.as_ref()).map_err(|error| format!("invalid priorities: {error}"))?;
@@ -177,7 +179,7 @@ mod tests {
         let long = ScheduleActivityTaskCommandAttributes { activity_id: "1".repeat(1001), ..command };
         assert_eq!(
             complete(&long, 0, "queue", &limits),
-            Err("activityId exceeds length limit. Length=1001 Limit=1000".to_string())
+            Err("activityId exceeds length limit. Length=1001 Limit=1000 (setting: limit.maxIDLength)".to_string())
         );
     }
 }

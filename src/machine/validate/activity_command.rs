@@ -38,11 +38,11 @@ impl ActivityCommand<'_> {
     /// # Errors
     /// `INVALID_ARGUMENT` if the activity id is missing, or a field is malformed or too long.
     pub fn check(&self, limits: &Limits) -> Result<(), Rejection> {
-        check_length(self.request_id, "request ID", limits.id_bytes_max)?;
+        check_length(self.request_id, "request ID", limits.id_bytes_max, "limit.maxIDLength")?;
         check_ids(self.activity_id, self.run_id, limits)?;
-        check_length(self.identity, "identity", limits.id_bytes_max)?;
+        check_length(self.identity, "identity", limits.id_bytes_max, "limit.maxIDLength")?;
         if !blob_fits(self.reason.len(), limits) {
-            return Err(invalid_argument("reason exceeds length limit"));
+            return Err(invalid_argument("reason exceeds length limit (setting: limit.blobSize.error)"));
         }
         duration(self.jitter.as_ref()).map(drop).map_err(|error| invalid_argument(format!("invalid jitter: {error}")))
     }

@@ -20,7 +20,10 @@ const INTERNAL_URLS: [&str; 2] = ["temporal://system", "temporal://internal"];
 pub(crate) fn check(url: &str, limits: &Limits) -> Result<(), String> {
     let limit = limits.callback_url_bytes_max;
     if url.len() > limit {
-        return Err(format!("invalid url: url length longer than max length allowed of {limit}"));
+        return Err(format!(
+            "invalid url: url length longer than max length allowed of {limit} \
+             (setting: frontend.callbackURLMaxLength)"
+        ));
     }
     if INTERNAL_URLS.contains(&url) {
         return Ok(());

@@ -2,6 +2,7 @@
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
+use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::Message;
@@ -14,9 +15,9 @@ use bristlecone_proto::temporal::api::failure::v1::{
 use crate::context::Limits;
 
 pub(crate) const FAILURE_TOO_LARGE: &str = "Failure exceeds size limit.";
-pub(crate) const RESULT_TOO_LARGE: &str = "Complete result exceeds size limit.";
-pub(crate) const CANCEL_DETAILS_TOO_LARGE: &str = "Cancel details exceed size limit.";
-pub(crate) const HEARTBEAT_TOO_LARGE: &str = "Heartbeat details exceed size limit.";
+pub(crate) const RESULT_TOO_LARGE: &str = "Complete result exceeds size limit. (setting: limit.blobSize.error)";
+pub(crate) const CANCEL_DETAILS_TOO_LARGE: &str = "Cancel details exceed size limit. (setting: limit.blobSize.error)";
+pub(crate) const HEARTBEAT_TOO_LARGE: &str = "Heartbeat details exceed size limit. (setting: limit.blobSize.error)";
 
 /// Maximum length of the chain of causes in a truncated failure.
 const CAUSES_MAX: usize = 20;
@@ -48,12 +49,17 @@ pub(crate) fn truncate_for_history(failure: &Failure, limits: &Limits) -> Option
         return None;
     }
     let cause = truncated(failure, limits.blob_bytes_max / KEPT_DIVISOR);
-    Some(Failure { cause: Some(Box::new(cause)), ..server(FAILURE_TOO_LARGE, true) })
+    let message = format!("{FAILURE_TOO_LARGE} (setting: limit.blobSize.error)");
+    Some(Failure { cause: Some(Box::new(cause)), ..server(&message, true) })
 }
 
 /// Returns the failure to store with a pending activity as its last failure, truncated if it is too large.
 pub(crate) fn truncate_for_retry(failure: &Failure, limits: &Limits) -> Failure {
-    truncate_to(failure, limits.activity_failure_bytes_max)
+    let mut kept = truncate_to(failure, limits.activity_failure_bytes_max);
+    if failure.encoded_len() > limits.activity_failure_bytes_max {
+        kept.message.push_str(" (setting: limit.mutableStateActivityFailureSize.error)");
+    }
+    kept
 }
 
 /// Returns the failure, or a retryable server failure with a truncated copy as its cause if it exceeds `bytes_max`.
@@ -150,7 +156,7 @@ mod tests {
     fn truncates_at_a_character_boundary() {
         let limits = Limits { activity_failure_bytes_max: 64, ..Limits::default() };
         let kept = truncate_for_retry(&application("ä".repeat(100), None), &limits);
-        assert_eq!(kept.message, FAILURE_TOO_LARGE);
+        assert_eq!(kept.message, "Failure exceeds size limit. (setting: limit.mutableStateActivityFailureSize.error)");
         let cause = kept.cause.expect("the failure itself is the cause");
         assert!(cause.encoded_len() <= 64, "{} bytes", cause.encoded_len());
         assert!(cause.message.len() > 30 && cause.message.chars().all(|c| c == 'ä'), "{}", cause.message);

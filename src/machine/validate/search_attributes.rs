@@ -17,7 +17,7 @@ use crate::time;
 const OVERSIZED_PARSED_BYTES_MAX: usize = 64 << 10;
 
 /// Attributes that the server derives from the execution itself.
-const SYSTEM: [&str; 17] = [
+const SYSTEM: [&str; 18] = [
     "WorkflowId",
     "RunId",
     "WorkflowType",
@@ -35,6 +35,7 @@ const SYSTEM: [&str; 17] = [
     "RootWorkflowId",
     "RootRunId",
     "TemporalPriorityKey",
+    "TemporalFairnessKey",
 ];
 
 /// Other attributes that only the server may set.
@@ -86,7 +87,10 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, ctx: &StepContext<'_>
     }
     let (count, limit) = (attributes.indexed_fields.len(), ctx.limits.search_attributes_max);
     if count > limit {
-        return Err(format!("number of search attributes {count} exceeds limit {limit}"));
+        return Err(format!(
+            "number of search attributes {count} exceeds limit {limit} \
+             (setting: frontend.searchAttributesNumberOfKeysLimit)"
+        ));
     }
     for (name, payload) in &attributes.indexed_fields {
         let Some(value_type) = type_of(name, ctx).filter(|_| !is_server_only(name)) else {
@@ -111,12 +115,18 @@ pub(crate) fn check_size(attributes: Option<&SearchAttributes>, limits: &Limits)
     for (name, payload) in &attributes.indexed_fields {
         let (bytes, limit) = (payload.data.len(), limits.search_attribute_bytes_max);
         if bytes > limit {
-            return Err(format!("search attribute {name} value size {bytes} exceeds size limit {limit}"));
+            return Err(format!(
+                "search attribute {name} value size {bytes} exceeds size limit {limit} \
+                 (setting: frontend.searchAttributesSizeOfValueLimit)"
+            ));
         }
     }
     let (bytes, limit) = (attributes.encoded_len(), limits.search_attributes_bytes_max);
     if bytes > limit {
-        return Err(format!("total size of search attributes {bytes} exceeds size limit {limit}"));
+        return Err(format!(
+            "total size of search attributes {bytes} exceeds size limit {limit} \
+             (setting: frontend.searchAttributesTotalSizeLimit)"
+        ));
     }
     Ok(())
 }
@@ -348,7 +358,9 @@ mod tests {
         assert_eq!(check_size(Some(&attributes(&["A"], "1234")), &limits), Ok(()));
         assert_eq!(
             check_size(Some(&attributes(&["A"], "12345")), &limits),
-            Err("search attribute A value size 5 exceeds size limit 4".to_string())
+            Err("search attribute A value size 5 exceeds size limit 4 \
+                 (setting: frontend.searchAttributesSizeOfValueLimit)"
+                .to_string())
         );
         let error = check_size(Some(&attributes(&["A", "B", "C", "D"], "1")), &limits).expect_err("too large");
         assert!(error.starts_with("total size of search attributes "), "{error}");

@@ -17,6 +17,7 @@
 //! | The child closes before the parent records its start | The parent records the start, then the close |
 //! | The parent closes in the step that initiates the child | `StartChild` is never sent |
 //! | The parent closes while `StartChild` is in flight | The parent close policy applies; an abandoned child runs |
+//! | The parent closes while `StartChild` is blocked | It is withdrawn, except for an abandoned child or after a reset |
 //! | The parent is closed or deleted when the child closes | `ChildClosed` is ignored |
 
 mod after_reset;
@@ -214,8 +215,12 @@ fn is_parent_after_reset(run: &Run, input: &ParentClosed) -> bool {
 
 /// Returns whether any run of the sender's workflow started `run`.
 fn is_child_of(run: &Run, sender: &RunRef) -> bool {
-    let parent = run.started.parent_workflow_execution.as_ref();
-    parent.zip(sender.entity.as_ref()).is_some_and(|(parent, entity)| {
+    sender.entity.as_ref().is_some_and(|entity| has_parent(run, entity))
+}
+
+/// Returns whether any run of `entity` started `run`.
+pub(crate) fn has_parent(run: &Run, entity: &EntityId) -> bool {
+    run.started.parent_workflow_execution.as_ref().is_some_and(|parent| {
         entity.encoded_id == parent.workflow_id && entity.namespace_id == run.started.parent_workflow_namespace_id
     })
 }
@@ -263,6 +268,20 @@ pub(crate) fn on_start_reply(
         }
         // `ChildClosed` overtook this reply, so the start is already recorded.
         _ => {}
+    }
+}
+
+/// Withdraws a blocked `StartChild` if its parent has closed, and the parent close policy would end the child.
+pub(crate) fn withdraw_if_orphaned(draft: &mut Draft<'_>, sequence: u64) {
+    let Some(send) = draft.entity().sends.get(&sequence) else { return };
+    let Some(input::Kind::StartChild(start)) = send.input.as_ref().and_then(|input| input.kind.as_ref()) else {
+        return;
+    };
+    let is_wanted = draft.get(&send.run_id).is_some_and(|run| run.is_running() || !run.head.reset_run_id.is_empty())
+        || run_awaiting_start(draft, &send.run_id, start.initiated_event_id).is_some()
+        || start.attributes.as_ref().is_some_and(|child| child.parent_close_policy() == ParentClosePolicy::Abandon);
+    if !is_wanted {
+        outbox::withdraw(draft, sequence);
     }
 }
 
@@ -340,6 +359,13 @@ pub(crate) fn child_closed(mut draft: Draft<'_>, input: &ChildClosed) -> Step {
     draft.add(run_id, event);
     draft.schedule_workflow_task(run_id);
     draft.finish(reply::done())
+}
+
+/// Returns the namespace id of the pending child whose close `input` reports, if there is such a child.
+pub(crate) fn pending_namespace_id<'a>(draft: &'a Draft<'_>, input: &ChildClosed) -> Option<&'a str> {
+    let id = &draft.get(&current_parent(draft, input))?.children.get(&input.initiated_event_id)?.namespace_id;
+    // Old servers wrote only the namespace's name.
+    Some(if id.is_empty() { &draft.id().namespace_id } else { id })
 }
 
 /// Returns the run that is waiting for the child: the run that started it, or the run that replaced it in a reset.

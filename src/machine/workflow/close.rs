@@ -17,6 +17,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use crate::entity::draft::Draft;
 use crate::entity::outbox;
 use crate::schedule;
+use crate::workflow::child;
 
 /// Adds the close event and sends the notifications. Returns the event id.
 pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) -> i64 {
@@ -31,6 +32,9 @@ pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) ->
         })
         .collect();
     let event_id = draft.add_event(run_id, event);
+    for sequence in outbox::blocked_of(draft, run_id) {
+        child::withdraw_if_orphaned(draft, sequence);
+    }
     notify_parent(draft, run_id, event_id);
     schedule::notify_closed(draft, run_id, event_id);
     let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };

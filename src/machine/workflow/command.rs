@@ -222,13 +222,15 @@ pub(crate) fn check_sequence(commands: &[Command]) -> Result<(), String> {
 pub(crate) fn check_pending_limit(
     pending: usize,
     limit: usize,
+    setting: &str,
     what: &str,
     cause: Cause,
 ) -> Result<(), CommandFailure> {
     if limit == 0 || pending < limit {
         return Ok(());
     }
-    let message = format!("the number of {what}, {pending}, has reached the per-workflow limit of {limit}");
+    let message =
+        format!("the number of {what}, {pending}, has reached the per-workflow limit of {limit} (setting: {setting})");
     Err(CommandFailure::new(cause, message))
 }
 
@@ -260,7 +262,10 @@ fn timer_id<'a>(id: &'a str, command: &str, cause: Cause, limits: &Limits) -> Re
     }
     let (length, limit) = (id.len(), limits.id_bytes_max);
     if length > limit {
-        let message = format!("TimerId on {command} exceeds length limit. TimerId={id} Length={length} Limit={limit}");
+        let message = format!(
+            "TimerId on {command} exceeds length limit. TimerId={id} Length={length} Limit={limit} \
+             (setting: limit.maxIDLength)"
+        );
         return Err(CommandFailure::new(cause, message));
     }
     Ok(id)

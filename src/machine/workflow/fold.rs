@@ -29,6 +29,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as 
 
 use crate::context::Limits;
 use crate::entity::Run;
+use crate::stuck::local_activity;
 
 pub(crate) use builds::deployment_name;
 pub(crate) use deferred::Deferred;
@@ -46,6 +47,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::WorkflowTaskStartedEventAttributes(a) => workflow_task::started(run, event, a),
         A::WorkflowTaskCompletedEventAttributes(a) => {
             workflow_task::completed(run, event, a, limits, &mut deferred.builds);
+            local_activity::task_completed(run, a);
         }
         A::WorkflowTaskFailedEventAttributes(a) => workflow_task::failed_event(run, a, limits),
         A::WorkflowTaskTimedOutEventAttributes(a) => workflow_task::timed_out_event(run, a, limits),
@@ -58,9 +60,15 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::ActivityTaskTimedOutEventAttributes(a) => activity::closed(run, a.scheduled_event_id),
         A::ActivityTaskCanceledEventAttributes(a) => activity::closed(run, a.scheduled_event_id),
 
-        A::TimerStartedEventAttributes(a) => fields::timer_started(run, event, a, limits),
+        A::TimerStartedEventAttributes(a) => {
+            fields::timer_started(run, event, a, limits);
+            local_activity::timer_started(run, event.event_id, a);
+        }
         A::TimerFiredEventAttributes(a) => fields::timer_closed(run, a.started_event_id),
-        A::TimerCanceledEventAttributes(a) => fields::timer_closed(run, a.started_event_id),
+        A::TimerCanceledEventAttributes(a) => {
+            fields::timer_closed(run, a.started_event_id);
+            local_activity::timer_canceled(run, a.started_event_id);
+        }
 
         A::NexusOperationScheduledEventAttributes(_)
         | A::NexusOperationStartedEventAttributes(_)
@@ -103,9 +111,9 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::WorkflowPropertiesModifiedEventAttributes(a) => fields::memo(run, a),
         A::WorkflowExecutionOptionsUpdatedEventAttributes(a) => options::updated(run, event, a, limits, deferred),
         A::WorkflowExecutionPausedEventAttributes(a) => pause::paused(run, event, a, deferred),
-        A::WorkflowExecutionUnpausedEventAttributes(_) => pause::unpaused(run, deferred),
+        A::WorkflowExecutionUnpausedEventAttributes(a) => pause::unpaused(run, &a.request_id, deferred),
         A::WorkflowExecutionTimeSkippingTransitionedEventAttributes(a) => time_skipping::transitioned(run, event, a),
-        A::MarkerRecordedEventAttributes(_) => {}
+        A::MarkerRecordedEventAttributes(a) => local_activity::marker_recorded(run, event.event_id, a),
 
         A::WorkflowExecutionCompletedEventAttributes(a) => {
             close::closed(run, event, Status::Completed, &a.new_execution_run_id);

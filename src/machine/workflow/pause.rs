@@ -62,7 +62,7 @@ pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseWorkflowExecutionReques
     draft.finish(reply::done())
 }
 
-/// Handles UnpauseWorkflowExecution.
+/// Handles UnpauseWorkflowExecution. A retry of the latest one succeeds without a change, even after another pause.
 pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseWorkflowExecutionRequest) -> Step {
     let limits = draft.ctx().limits;
     let fits = check_lengths(&request.reason, &request.request_id, &request.identity, limits);
@@ -70,6 +70,9 @@ pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseWorkflowExecutionRe
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
+    if !request.request_id.is_empty() && draft.run(&run_id).head.unpause_request_id == request.request_id {
+        return draft.unchanged(reply::done());
+    }
     if !draft.run(&run_id).is_paused() {
         return draft.reject(reply::failed_precondition("workflow is not paused."));
     }
@@ -95,7 +98,7 @@ fn find(draft: &Draft<'_>, workflow_id: &str, run_id: &str) -> Result<alloc::str
 fn check_lengths(reason: &str, request_id: &str, identity: &str, limits: &Limits) -> Result<(), Rejection> {
     for (text, what) in [(reason, "reason"), (request_id, "request id"), (identity, "identity")] {
         if text.len() > limits.id_bytes_max {
-            return Err(reply::invalid_argument(alloc::format!("{what} is too long.")));
+            return Err(reply::invalid_argument(alloc::format!("{what} is too long. (setting: limit.maxIDLength)")));
         }
     }
     Ok(())

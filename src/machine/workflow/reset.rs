@@ -45,6 +45,7 @@ use bristlecone_proto::{Message, record};
 use crate::budget::{EVENT_WORK, RESET_OPERATIONS_MAX};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
+use crate::entity::isolation::Access;
 use crate::time::timestamp;
 use crate::workflow::terminate::{self, Terminate};
 use crate::workflow::workflow_task::start::{Worker, start_now};
@@ -93,7 +94,9 @@ fn execute(draft: &mut Draft<'_>, request: &ResetWorkflowExecutionRequest, input
         None => copy_at_once(draft, request, &base_id, &input.runs)?,
     };
     reschedule_activities(draft, &new_run_id);
-    resend(draft, &new_run_id, input.staged.as_ref().map_or(&[][..], |staged| &staged.events))?;
+    draft.run_mut(&new_run_id).head.is_reset_of_import = draft.run(&base_id).head.has_imported_events();
+    let access = if input.may_cross_namespaces { Access::AllNamespaces } else { Access::OwnNamespace };
+    resend(draft, &new_run_id, input.staged.as_ref().map_or(&[][..], |staged| &staged.events), access)?;
     // The new run may have missed a child's close if the base run was closed, or if no event was reapplied.
     if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);

@@ -100,7 +100,9 @@ pub(crate) fn check(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> Res
         return Err(reply::invalid_argument(validate::BLOB_TOO_LARGE));
     }
     if limits.signals_max > 0 && run.head.signal_count >= limits.signals_max {
-        return Err(reply::invalid_argument("exceeded workflow execution limit for signal events"));
+        return Err(reply::invalid_argument(
+            "exceeded workflow execution limit for signal events (setting: history.maximumSignalsPerExecution)",
+        ));
     }
     if run.head.close_attempted && (run.has_started_task() || run.soft_start.is_some()) {
         return Err(reply::busy_workflow("workflow operation can not be applied because workflow is closing"));

@@ -212,7 +212,8 @@ fn check_head_size(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecu
         return Ok(());
     }
     Err(reply::failed_precondition(format!(
-        "the request ids and callbacks attached to the workflow would exceed the mutable state size limit of {limit}"
+        "the request ids and callbacks attached to the workflow would exceed the mutable state size limit of {limit} \
+         (setting: limit.mutableStateSize.error)"
     )))
 }
 

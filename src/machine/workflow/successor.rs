@@ -20,6 +20,7 @@ use crate::entity::Run;
 use crate::entity::deadline;
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
+use crate::stuck::failed_runs;
 use crate::time::{NANOS_PER_MS, UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::routing::{self, inherit};
@@ -137,10 +138,12 @@ fn create(
 ) {
     let links = draft.run(closed_run_id).links.to_vec();
     let scheduled_by = draft.run(closed_run_id).head.scheduled_by.clone();
+    let stuck_state = failed_runs::for_successor(draft.run(closed_run_id), attributes.continued_failure.as_ref());
     let request_id = draft.new_id();
     let new = NewRun { run_id: new_run_id.clone(), request_id, attributes, user_metadata: None, links };
     draft.create_run(new);
     draft.run_mut(&new_run_id).head.scheduled_by = scheduled_by;
+    draft.run_mut(&new_run_id).head.stuck_state = stuck_state;
     new_run::first_task(draft, &new_run_id);
 }
 
@@ -172,7 +175,7 @@ fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutio
 /// Returns the reset points that the successor inherits from a run that closes at `now`. Expired points are dropped,
 /// and the closed run's points are set to expire with its history.
 pub(crate) fn reset_points(run: &Run, now: UnixNanos, ctx: &StepContext<'_>) -> Option<ResetPoints> {
-    let retention = ctx.namespace.retention_of(run.head.status());
+    let retention = ctx.namespace.retention_of(run.head.status(), ctx.now);
     let mut points = run.head.auto_reset_points.clone()?;
     points.points.retain(|point| point.expire_time.as_ref().is_none_or(|at| nanos(at) >= now));
     if retention > 0 {

@@ -26,6 +26,7 @@ pub(crate) mod complete;
 mod fail;
 pub(crate) mod pages;
 pub(crate) mod response;
+pub(crate) mod retry;
 pub(crate) mod start;
 pub(crate) mod timeout;
 pub(crate) mod token;

@@ -55,6 +55,9 @@ impl Context {
                 .await
                 .map_err(|_| unreadable("it did not respond in time".into()))?
                 .map_err(|error: source::Error| unreadable(error.to_string()))?;
+            if source.namespace().name != request.namespace {
+                return Err(unreadable("it describes a namespace with another name".into()));
+            }
             let running = local.as_ref().filter(|local| local.migration_phase().is_importing());
             let known_rate = running.and_then(|local| Some(local.migration.as_ref()?.options?.rate));
             let rate = if request.rate == 0 { known_rate.unwrap_or(RATE_DEFAULT) } else { request.rate };
@@ -99,7 +102,7 @@ impl Context {
             namespace.set_state(NamespaceState::Deleted);
             namespace.deleted = Some(timestamp(self.clock.wall()));
             namespace.delete_delay = Some(duration(UNDELETE_NANOS));
-            let delete = DeleteNamespace { namespace: Some(namespace), allow_targets: false };
+            let delete = DeleteNamespace { namespace: Some(namespace), allow_targets: false, ..Default::default() };
             self.meta.call(meta_call::Kind::DeleteNamespace(delete), deadline).await?;
         }
         let is_empty = match self.data.fence_shards(&id, deadline).await {

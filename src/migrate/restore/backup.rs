@@ -168,6 +168,7 @@ impl Restorer<'_> {
             let slot = keys::slot_of(&entity.namespace_id, &entity.encoded_id);
             let missing = || NotRestored::Failed("the backup does not have its history".into());
             let (run, _) = loader::run(rows, slot, &entity, &run_id)?.ok_or_else(missing)?;
+            upload.expected_bytes = run.head.history_size;
             let mut range = keys::history_rows(slot, &run_id);
             loop {
                 let page = rows.page(&range, Direction::Forward, HISTORY_PAGE)?;

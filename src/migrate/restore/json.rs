@@ -4,11 +4,11 @@ use anyhow::{Context, bail, ensure};
 use bristlecone_base::proto_json;
 use bristlecone_engine::migration::into_batches;
 use bristlecone_machine::camel;
-use bristlecone_proto::Name;
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::{Message, Name};
 use prost_reflect::{DynamicMessage, Kind};
 use serde_json::Value;
 
@@ -89,6 +89,7 @@ impl Restorer<'_> {
             started.workflow_id.clone_from(&workflow_id);
         }
         let read = async |upload: &mut Upload<'_>, events: Vec<HistoryEvent>| -> Result<RunState, NotRestored> {
+            upload.expected_bytes = events.iter().map(Message::encoded_len).sum::<usize>() as i64;
             for batch in into_batches(events) {
                 upload.push(batch).await?;
             }

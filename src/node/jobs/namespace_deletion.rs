@@ -48,7 +48,6 @@ pub struct NamespaceDeletion {
     meta: Meta,
     router: Router,
     data: Arc<NamespaceData>,
-    clock: Arc<dyn Clock>,
     clocks: Arc<Clocks>,
     /// The namespaces whose shards are fenced, by id.
     unfinished: BTreeMap<String, Progress>,
@@ -122,23 +121,17 @@ impl LeaderJob for NamespaceDeletion {
 }
 
 impl NamespaceDeletion {
-    /// Creates the job. It measures the delete delay with the wall clock `clock`, but only while `clocks` reports that
-    /// this node's clock can be trusted.
-    pub fn new(
-        meta: Meta,
-        router: Router,
-        data: Arc<NamespaceData>,
-        clock: Arc<dyn Clock>,
-        clocks: Arc<Clocks>,
-    ) -> Self {
-        Self { meta, router, data, clock, clocks, unfinished: BTreeMap::new() }
+    /// Creates the job. It measures the delete delay with `clocks`, which ignores a jump of this node's clock
+    /// unless a majority confirms it.
+    pub fn new(meta: Meta, router: Router, data: Arc<NamespaceData>, clocks: Arc<Clocks>) -> Self {
+        Self { meta, router, data, clocks, unfinished: BTreeMap::new() }
     }
 
     /// Makes a deletion final once its delay has passed. The write is rejected if the namespace has changed meanwhile.
     async fn close_undelete_window(&self, namespace: &record::Namespace) -> Result<()> {
         let deleted = namespace.deleted.as_ref().map_or(0, nanos);
         let until = deleted.saturating_add(duration_nanos(namespace.delete_delay.as_ref()));
-        if self.clock.wall() < until || !self.clocks.is_trusted() {
+        if self.clocks.wall() < until || !self.clocks.is_trusted() {
             return Ok(());
         }
         let finalize = meta_call::Kind::PutNamespace(record::Namespace { former: None, ..namespace.clone() });

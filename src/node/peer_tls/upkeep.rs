@@ -36,13 +36,17 @@ pub(super) async fn refresh(shared: Arc<Shared>) {
     let mut warned: Option<Instant> = None;
     loop {
         shared.publish();
-        if let Some(expires) = shared.tls.status().certificate_expires {
+        let status = shared.tls.status();
+        let needs_renewal = status.is_external && status.certificate_expires_soon;
+        metrics::gauge!("peer_certificate_expiring").set(f64::from(needs_renewal));
+        if let Some(expires) = status.certificate_expires {
             metrics::gauge!("peer_certificate_expiry_timestamp_seconds").set(expires.seconds as f64);
         }
-        if let Some(info) = shared.external_certificate().filter(|info| info.expires_soon(shared.now()))
+        if let Some(expires) = status.certificate_expires.filter(|_| needs_renewal)
             && warned.is_none_or(|at| at.elapsed() >= EXPIRY_WARN_INTERVAL)
         {
-            tracing::warn!(expires = format_time(info.not_after), "the certificate in --peer-cert must be renewed");
+            let expires = format_time(expires.seconds);
+            tracing::warn!(expires, "the certificate in --peer-cert must be renewed, or one of its issuers");
             warned = Some(Instant::now());
         }
         tick(REFRESH_INTERVAL).await;

@@ -218,3 +218,16 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
         has_tenure: since.elapsed() >= if ctx.clocks.is_starved() { STARVED_TENURE_MIN } else { TENURE_MIN },
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_leader_must_have_applied_nearly_all_of_that_group() {
+        let replicas = [GroupStatus { group_id: 2, applied_index: 5, ..GroupStatus::default() }];
+        assert!(require_applied(1, &replicas, 2, 5 + LAG_MAX).is_ok());
+        assert!(require_applied(1, &replicas, 2, 6 + LAG_MAX).is_err());
+        assert!(require_applied(1, &replicas, 3, 5).is_err());
+    }
+}

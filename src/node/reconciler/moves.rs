@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! Progress is judged here and not by the shard's leader, so a move counts as stuck even if that leader keeps changing.
-//! All times are kept in memory only. A new meta leader starts them over, so it acts late and never early.
-//! Only the delay of a rebuild continues if this node leads again.
+//! The progress of a rebuild delay is saved in the metadata. All other times are kept in memory only. A new meta leader
+//! starts them over, so it acts late and never early.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -122,7 +122,11 @@ impl Planner {
         // What placement waits for is timed from the last change of the members, so no wait gets much longer.
         let rest = (self.observed.stable_for / 4).clamp(PASS_INTERVAL, REST_MAX);
         self.quiet_until = (changes.is_empty() && self.is_at_rest(&view)).then(|| Instant::now() + rest);
-        commit(ctx, &changes).await
+        let has_changed = commit(ctx, &changes).await?;
+        if let Some(silences) = placement::silences_to_save(&view, &self.observed) {
+            call(ctx, meta_call::Kind::SaveSilences(silences)).await?;
+        }
+        Ok(has_changed)
     }
 
     /// Returns whether every shard has a leader, is neither moving nor splitting, and has only its voters' replicas.
@@ -148,7 +152,7 @@ impl Planner {
         }
         observed.stable_for = now - *self.stable_since.get_or_insert(now);
         let is_calm = placement::outage(view, &observed).is_none();
-        self.silences.count(&mut observed.silent, is_calm, now);
+        self.silences.count(&mut observed.silent, &view.cluster.silent_seconds, is_calm, now);
         observed.expected.retain(|node| observed.silent.get(node).is_none_or(|time| *time < RETURN_GRACE));
         let (mut splits, mut oversized) = (BTreeMap::new(), BTreeMap::new());
         for shard in view.shards() {
@@ -251,14 +255,16 @@ struct Silences {
 }
 
 impl Silences {
-    /// Replaces each reported silence with the part of it that counts.
-    fn count(&mut self, silent: &mut BTreeMap<u64, Duration>, is_calm: bool, now: Instant) {
+    /// Replaces each reported silence with the part of it that counts. `saved` has the seconds in the metadata.
+    fn count(&mut self, silent: &mut BTreeMap<u64, Duration>, saved: &BTreeMap<u64, u64>, is_calm: bool, now: Instant) {
         let elapsed = now - self.counted_at.unwrap_or(now);
         let added = if is_calm && self.was_calm { elapsed } else { Duration::ZERO };
         for (node, silence) in silent.iter_mut() {
             // A member starts over if it was heard while this node may not have been watching.
             let before = self.counted.get(node).filter(|_| self.was_calm || *silence >= elapsed);
-            *silence = before.map_or(added.min(*silence), |before| *before + added);
+            // The member may have been heard since its silence was saved.
+            let inherited = Duration::from_secs(saved.get(node).copied().unwrap_or(0)).min(*silence);
+            *silence = before.map_or(added.min(*silence), |before| *before + added).max(inherited);
         }
         *self = Self { counted: silent.clone(), counted_at: Some(now), was_calm: is_calm };
     }
@@ -332,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_delay_of_a_rebuild_begins_anew_under_a_new_leader_and_stands_still_during_an_outage() {
+    async fn the_delay_of_a_rebuild_counts_only_observed_time_and_stands_still_during_an_outage() {
         let member = |node_id| Member { node_id, state: State::Active.into(), ..Member::default() };
         let cluster = Some(Cluster::default());
         let shards = vec![Shard { group_id: 2, replicas: vec![2, 3, 4], ..Shard::default() }];
@@ -360,5 +366,12 @@ mod tests {
             assert_eq!((lost(3), lost(2)), (expected, 0));
         }
         assert_eq!((lost(3), lost(4), lost(3)), (1, 0, 0));
+    }
+
+    #[test]
+    fn a_new_leader_continues_a_saved_delay_unless_the_member_was_heard_since() {
+        let mut silent = [(1, 900), (2, 7), (3, 900)].map(|(node, time)| (node, Duration::from_secs(time))).into();
+        Silences::default().count(&mut silent, &[(1, 540), (2, 540)].into(), true, Instant::now());
+        assert_eq!(Vec::from_iter(silent.values().map(Duration::as_secs)), [540, 7, 0]);
     }
 }

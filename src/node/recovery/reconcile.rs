@@ -218,7 +218,7 @@ impl<'a> Reconciliation<'a> {
         record.next_send = sequence + 1;
         self.put(slot, &Key::entity(&sender.namespace_id, &sender.encoded_id, EntityRow::Record), &record);
         let input = Some(Input { kind: Some(kind), origin: None });
-        let send = Send { target: Some(target.clone()), run_id: run_id.into(), input };
+        let send = Send { target: Some(target.clone()), run_id: run_id.into(), input, ..Send::default() };
         self.put(slot, &outbox_key(sender, sequence), &send);
         self.done.messages += 1;
         Ok(())

@@ -140,3 +140,21 @@ fn store_files(dir: &Path) -> io::Result<Vec<String>> {
     names.sort_by_key(|name| name != CURRENT);
     Ok(names)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_is_discarded_only_for_a_replacement_and_other_files_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = RocksFiles { dir: dir.path().into(), options: RocksOptions::small() };
+        let [own, foreign] = [CURRENT, "notes.txt"].map(|name| dir.path().join(name));
+        fs::write(&own, "").and_then(|()| fs::write(&foreign, "")).unwrap();
+        assert!(files.discard().is_err() && own.exists());
+
+        fs::create_dir(files.replacement()).and_then(|()| fs::write(files.replacement().join(CURRENT), "")).unwrap();
+        files.discard().unwrap();
+        assert!(!own.exists() && foreign.exists());
+    }
+}

@@ -93,6 +93,7 @@ pub fn new_cluster(
         next_group_id: source.next_group_id,
         placement: source.placement,
         token_key: if restore.is_clone { fresh.token_key.clone() } else { source.token_key },
+        token_key_since: source.token_key_since,
         other_token_keys: source.other_token_keys,
         feature_level: source.feature_level,
         index_version: source.index_version,
@@ -211,6 +212,9 @@ pub(super) fn delete(store: &dyn StateStore, ranges: &[KeyRange]) -> anyhow::Res
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_storage::state::{ModelOptions, ModelStore};
+    use bristlecone_storage::vfs::ModelVfs;
+
     use super::*;
 
     fn placed(groups: &[&[u64]], replication_factor: u32) -> Result<Vec<Vec<u64>>, String> {
@@ -228,5 +232,12 @@ mod tests {
         assert_eq!(placed(&[&[3, 4], &[2, 4], &[2, 3]], 2), Ok(vec![vec![2, 3], vec![1, 3], vec![1, 2]]));
         let error = placed(&[&[3, 4], &[3, 4], &[2, 3]], 2).expect_err("two nodes restored the same share");
         assert!(error.starts_with("shard 2 was restored on 1 of"), "{error}");
+    }
+
+    #[test]
+    fn a_deletion_is_durable() {
+        let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
+        delete(&store, &[keys::slot_range(1, 2)]).unwrap();
+        assert_eq!(store.unflushed_writes(), 0);
     }
 }

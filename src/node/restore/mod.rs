@@ -25,7 +25,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::raft::{Cursor, Extent};
-use bristlecone_proto::record::{Restore, RestoredData, restored_data};
+use bristlecone_proto::record::{NodeIdentity, Restore, RestoredData, restored_data};
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{Direction, KeyRange, Limit, StateStore};
@@ -78,10 +78,23 @@ pub struct Share {
 /// Contents of a data directory that a restore must not replace.
 #[derive(Debug, Clone)]
 pub enum Occupant {
-    /// A node of the cluster with this id.
-    Node(String),
-    /// A complete restore of this point, from which no node has started yet.
-    Restore(Restore),
+    /// A node of a cluster.
+    Node(Box<NodeIdentity>),
+    /// A complete restore, from which no node has started yet.
+    Restore(Box<RestoredData>),
+}
+
+impl Occupant {
+    /// Describes the contents for the operator.
+    pub fn describe(&self) -> String {
+        match self {
+            Self::Node(node) if node.origin.is_some() => {
+                format!("a node of cluster {}, which is {}", node.cluster_id, describe_data(node.origin.as_ref()))
+            }
+            Self::Node(node) => format!("a node of cluster {}", node.cluster_id),
+            Self::Restore(data) => describe_data(data.restore.as_ref()),
+        }
+    }
 }
 
 /// Restores the point of `plan`. `open_store` is called with the store's directory, unless the restore is refused.
@@ -100,6 +113,7 @@ pub async fn restore(
     target.require_vacant()?;
     let dir = target.data_dir()?;
     let (mut restored, interrupted) = (describe(plan, options), target.interrupted(plan, options)?);
+    restored.from_uri = repository.root_uri().to_string();
     if interrupted.is_none() {
         dir.begin_restore(&restored)?;
     }
@@ -154,10 +168,10 @@ impl Target<'_> {
     pub fn occupant(&self) -> anyhow::Result<Option<Occupant>> {
         let dir = self.data_dir()?;
         if let Some(identity) = dir.identity()? {
-            return Ok(Some(Occupant::Node(identity.cluster_id)));
+            return Ok(Some(Occupant::Node(Box::new(identity))));
         }
         let complete = dir.restored()?.filter(|restored| restored.is_complete);
-        Ok(complete.and_then(|restored| restored.restore).map(Occupant::Restore))
+        Ok(complete.map(|restored| Occupant::Restore(Box::new(restored))))
     }
 
     /// Checks that the directory has no [`Occupant`].
@@ -165,11 +179,7 @@ impl Target<'_> {
     /// # Errors
     /// It has one, or is unreadable.
     pub fn require_vacant(&self) -> anyhow::Result<()> {
-        let contents = match self.occupant()? {
-            None => return Ok(()),
-            Some(Occupant::Node(cluster_id)) => format!("a node of cluster {cluster_id}"),
-            Some(Occupant::Restore(restore)) => describe_data(Some(&restore)),
-        };
+        let Some(contents) = self.occupant()?.as_ref().map(Occupant::describe) else { return Ok(()) };
         bail!("{} is not empty: it holds {contents}. Restore into an empty directory", self.dir.display())
     }
 
@@ -191,6 +201,12 @@ impl Target<'_> {
 }
 
 impl Options {
+    /// Returns whether `restored` has exactly the shards that these options select.
+    pub fn has_shards_of(&self, restored: &RestoredData) -> bool {
+        let mut shards = restored.groups.iter().filter(|group| id_of(group) != META_GROUP).enumerate();
+        shards.all(|(n, shard)| shard.is_loaded == self.share.is_none_or(|share| share.has_shard(n)))
+    }
+
     /// Returns the groups to restore: the meta group, and the shards of the share.
     pub fn groups<'p>(&self, plan: &'p RestorePlan) -> Vec<&'p GroupPlan> {
         let (mut shards, meta): (Vec<_>, Vec<_>) = plan.groups.iter().partition(|group| group.group_id() != META_GROUP);
@@ -238,7 +254,7 @@ fn describe(plan: &RestorePlan, options: Options) -> RestoredData {
         is_inconsistent: plan.point.is_inconsistent,
         ..Restore::default()
     };
-    RestoredData { restore: Some(restore), groups, feature_level, is_complete: false, continues_to: String::new() }
+    RestoredData { restore: Some(restore), groups, feature_level, ..RestoredData::default() }
 }
 
 /// Identifies the chunks that a point builds on.
@@ -250,8 +266,7 @@ fn base_of(plan: &RestorePlan) -> String {
 async fn restore_metadata(loader: &Loader<'_>, group: &GroupPlan, restored: RestoredData) -> anyhow::Result<Summary> {
     loader.discard(group).await?;
     loader.load_group(group).await?;
-    let from = loader.repository.root_uri().to_string();
-    loader.with_store(move |store| rewrite::metadata(store, &restored, from)).await
+    loader.with_store(move |store| rewrite::metadata(store, &restored)).await
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use bristlecone_engine::metadata::{MetaView, migration};
 use bristlecone_engine::put_row::PutRow;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::Message;
+use bristlecone_proto::backup::{self, SetSchedule};
 use bristlecone_proto::record::{ApiKey, Cluster, Head, Namespace, Placement, Restore, RestoredData, Task};
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, TaskQueueKind};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
@@ -30,15 +31,15 @@ pub struct Summary {
     pub api_keys: usize,
 }
 
-/// Keeps what users have configured, and deletes the source's members, shard map, credentials and backup settings. The
+/// Keeps what users have configured, and deletes the source's members, shard map, credentials and backup progress. The
 /// new map is made from the groups of the point, so it has no move or split in progress.
 ///
 /// The cluster record loses its id, which marks the metadata as not yet initialized. It is held from the start, so a
-/// node that has not applied the initial metadata yet runs no workflows either. `from` is the backup's URI.
+/// node that has not applied the initial metadata yet runs no workflows either.
 ///
 /// # Errors
 /// Storage failed, a row is not valid metadata, or the backup of a clone would become a regular cluster.
-pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData, from: String) -> anyhow::Result<Summary> {
+pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyhow::Result<Summary> {
     let (source, mut restore) = (MetaView::load(store, 0)?, restored.restore.clone().unwrap_or_default());
     ensure!(
         restore.is_clone || !source.is_clone(),
@@ -48,7 +49,7 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData, from: St
     );
     // The source knows nothing of the place to which `cluster recover` has written.
     let own_uri = || source.backup.target.clone().unwrap_or_default().uri;
-    restore.source_backup_uri = if restore.is_inconsistent { own_uri() } else { from };
+    restore.source_backup_uri = if restore.is_inconsistent { own_uri() } else { restored.from_uri.clone() };
     restore.source_addresses = source.present_members().map(|member| member.api_address.clone()).collect();
     let (mut summary, mut has_cluster) = (Summary::default(), false);
     each_row(store, keys::one_slot(META_SLOT), |key, value, changes| {
@@ -74,6 +75,7 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData, from: St
             Key::ApiKey { .. } => summary.api_keys += usize::from(ApiKey::decode(value)?.revoked.is_none()),
             Key::ConcurrencyLimit { .. } | Key::EndpointCallers { .. } => {}
             Key::NamespaceName { .. } | Key::NexusEndpoint { .. } | Key::QueueConfig { .. } => {}
+            Key::Backup if !restore.is_clone => changes.put_row(META_SLOT, &row, &inherited_backups(&source.backup)),
             Key::Member { .. }
             | Key::Shard { .. }
             | Key::NodeRequest { .. }
@@ -160,6 +162,7 @@ fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> C
         // A freeze would keep the shards from spreading over the new members.
         placement: source.placement.map(|placement| Placement { is_frozen: false, ..placement }),
         token_key: if restore.is_clone { Bytes::new() } else { source.token_key },
+        token_key_since: source.token_key_since,
         other_token_keys: if restore.is_clone { Vec::new() } else { source.other_token_keys },
         feature_level: restored.feature_level.max(source.feature_level),
         index_version: source.index_version,
@@ -167,6 +170,12 @@ fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> C
         restore: Some(Restore { request_id_version, earlier, ..restore.clone() }),
         ..Cluster::default()
     }
+}
+
+/// Keeps only the schedule, and leaves it inactive: the restored cluster may yet be discarded.
+fn inherited_backups(source: &backup::State) -> backup::State {
+    let own = source.schedule.map(|schedule| SetSchedule { target: source.target.clone(), schedule: Some(schedule) });
+    backup::State { inherited: own.or_else(|| source.inherited.clone()), ..backup::State::default() }
 }
 
 fn without_archive(namespace: Namespace) -> Namespace {

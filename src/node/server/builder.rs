@@ -255,7 +255,8 @@ impl ServerBuilder {
         self.with(|settings| settings.admin_key_file = Some(path.into()))
     }
 
-    /// Appends the audit records to this file. By default they are `tracing` events.
+    /// Appends the audit records to this file. By default, a server with authorization writes them to its data
+    /// directory, and as `tracing` events.
     pub fn audit_log(self, path: impl Into<PathBuf>) -> Self {
         self.with(|settings| settings.audit_log = Some(path.into()))
     }

@@ -38,7 +38,12 @@ pub(super) fn namespace(text: &str, settings: &Settings) -> anyhow::Result<Reque
     if let Some(part) = parts.next_if(|part| !part.contains('=')) {
         let retention = check_retention(parse_duration(part, Units::GoAndDays).map(duration), settings).ok();
         let minimum = settings.frontend.retention_ms_min / 1000;
-        let hint = || format!("the retention must be like 7d, and at least the cluster's minimum of {minimum}s");
+        let hint = || {
+            format!(
+                "the retention must be like 7d, and at least the cluster's minimum of {minimum}s \
+             (setting: system.namespaceMinRetentionLocal)"
+            )
+        };
         namespace.retention = Some(retention.with_context(hint)?);
     }
     for part in parts {

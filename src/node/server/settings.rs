@@ -256,10 +256,14 @@ pub struct Settings {
     /// Log level: trace, debug, info, warn, error, off, or a list of filter directives [default: info].
     #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
     pub(super) log_level: Option<String>,
-    /// File to append audit records to, as JSON lines. It is reopened on SIGHUP [default: the node's log, if
-    /// authorization is on].
+    /// File to append audit records to, as JSON lines. It is reopened on SIGHUP [default: audit.log in the data
+    /// directory and the node's log, with authorization or --insecure].
     #[arg(long, env = "BRISTLECONE_AUDIT_LOG", value_name = "FILE")]
     pub(super) audit_log: Option<PathBuf>,
+    /// Size of the audit log with its rotated files, such as 10GiB. It turns the log on even without authorization.
+    /// With 0, the data directory has no audit log [default: 1GiB, but --audit-log is not rotated].
+    #[arg(long, env = "BRISTLECONE_AUDIT_LOG_SIZE", value_name = "SIZE")]
+    pub(super) audit_log_size: Option<String>,
     /// Log format [default: pretty].
     #[arg(long, env = "BRISTLECONE_LOG_FORMAT", value_enum, value_name = "FORMAT")]
     pub(super) log_format: Option<LogFormat>,
@@ -359,7 +363,7 @@ impl Settings {
             otlp_spans_per_second otlp_service_name otlp_headers_file otlp_ca otlp_cert otlp_key auth_config
             admin_key_file backup_key_file archival_uri archival_allow archival_default archival_key_file memory_limit
             shutdown_delay feature_level_max join_token join_token_file peer_cert peer_key peer_ca peer_name log_level
-            audit_log log_format set dynamic_config tls_dir tls_cert tls_key tls_client_ca tls_client_auth
+            audit_log audit_log_size log_format set dynamic_config tls_dir tls_cert tls_key tls_client_ca tls_client_auth
             tls_min_version metrics_insecure insecure test_feature_level
         }
     }
@@ -482,7 +486,9 @@ impl Settings {
             auth: bristlecone_api::auth::AuthOptions {
                 config: self.auth_config,
                 admin_key_file: self.admin_key_file,
+                is_insecure: self.insecure.unwrap_or(false),
                 audit_log: self.audit_log,
+                audit_log_bytes: self.audit_log_size.as_deref().map(audit_log_bytes).transpose()?,
                 ..Default::default()
             },
             backup_keys: self.backup_key_file.as_deref().map(Keys::load).transpose().context("--backup-key-file")?,
@@ -615,17 +621,27 @@ fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
 
 fn memory_bytes(text: &str) -> anyhow::Result<u64> {
     let bad = || format!("--memory-limit {text:?} is neither a size in KiB, MiB or GiB nor a percentage such as 70%");
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%');
-    let count: u64 = digits.parse().with_context(bad)?;
-    let bytes = match text.get(digits.len()..) {
+    let percent = text.strip_suffix('%').and_then(|digits| digits.parse::<u64>().ok()).filter(|count| *count <= 100);
+    let share = percent.map(|count| bristlecone_base::platform::machine_memory_bytes() / 100 * count);
+    share.or_else(|| size_bytes(text)).with_context(bad)
+}
+
+fn audit_log_bytes(text: &str) -> anyhow::Result<u64> {
+    let bytes = size_bytes(text).filter(|bytes| *bytes == 0 || *bytes >= 1 << 20);
+    bytes.with_context(|| format!("--audit-log-size {text:?} is neither 0 nor a size of at least 1MiB, such as 10GiB"))
+}
+
+/// Parses a number of bytes, KiB, MiB or GiB.
+fn size_bytes(text: &str) -> Option<u64> {
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let count: u64 = digits.parse().ok()?;
+    match text.get(digits.len()..) {
         Some("") => Some(count),
         Some("KiB") => count.checked_mul(1 << 10),
         Some("MiB") => count.checked_mul(1 << 20),
         Some("GiB") => count.checked_mul(1 << 30),
-        Some("%") if count <= 100 => Some(bristlecone_base::platform::machine_memory_bytes() / 100 * count),
         _ => None,
-    };
-    bytes.with_context(bad)
+    }
 }
 
 #[cfg(test)]

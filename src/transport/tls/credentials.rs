@@ -126,8 +126,13 @@ impl Credentials {
     }
 
     pub(super) fn status(&self, now: i64) -> PeerTlsStatus {
-        let issued = self.certificate.cert.first().filter(|_| !self.trusted.is_empty());
-        let info = issued.and_then(|leaf| CertificateInfo::parse(leaf).ok());
+        let (mut chain, authorities) = self.certificates();
+        // Other CAs do not affect this node's certificate. Of several versions of its own, one is enough.
+        let issuers = authorities.into_iter().filter(|ca| chain.iter().any(|info| info.issuer == ca.subject));
+        let issuer = issuers.max_by_key(|ca| ca.not_after);
+        chain.extend(issuer);
+        let most_urgent = chain.into_iter().min_by_key(|info| (!info.expires_soon(now), info.not_after));
+        let info = most_urgent.filter(|_| !self.trusted.is_empty());
         let initial_token = self.tokens.iter().find(|token| !token::is_expiring(&token.id));
         PeerTlsStatus {
             is_external: self.required_name.is_some(),

@@ -1,4 +1,5 @@
-//! A closed run stays until it has outlived the retention of its outcome, and is gone soon afterwards.
+//! A closed run stays until it has outlived the retention of its outcome, and is gone soon afterwards. A shortened
+//! retention counts only after its grace period.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +14,8 @@ use crate::run::retry_until_ok;
 use crate::tenants::timed;
 use crate::wire::Service;
 
+/// The grace period of a shortened retention on simulated nodes. It outlasts a sweep after a failover.
+pub const GRACE: Duration = Duration::from_secs(150);
 /// How much earlier than recorded a run may have closed, by its shard's clock.
 const CLOSE_TOLERANCE: Duration = Duration::from_secs(5);
 /// How long an expired run may stay: the interval between sweeps, which begins again at each split and failover.
@@ -25,6 +28,8 @@ pub struct Retention {
     default: Duration,
     /// By the name of the outcome.
     periods: BTreeMap<&'static str, Duration>,
+    /// When the grace period of each outcome's latest shortening ends.
+    grace_ends: BTreeMap<&'static str, Instant>,
     changed: Instant,
     runs: Vec<ClosedRun>,
 }
@@ -43,6 +48,7 @@ impl Retention {
             namespace: namespace.into(),
             default,
             periods: BTreeMap::new(),
+            grace_ends: BTreeMap::new(),
             changed: Instant::now(),
             runs: Vec::new(),
         }
@@ -53,9 +59,11 @@ impl Retention {
         self.runs.push(ClosedRun { execution, outcome, closed: Instant::now() });
     }
 
-    /// Records a new retention. No stored run may have expired under the former one.
+    /// Records a new retention. No stored run may expire under the former one before the grace period ends.
     pub fn set(&mut self, outcome: &'static str, period: Duration) {
-        self.periods.insert(outcome, period);
+        if period < self.periods.insert(outcome, period).unwrap_or(self.default) {
+            self.grace_ends.insert(outcome, Instant::now() + GRACE);
+        }
         self.changed = Instant::now();
     }
 
@@ -66,7 +74,8 @@ impl Retention {
     pub async fn check(&mut self, api: &Service) -> anyhow::Result<Vec<&'static str>> {
         for run in std::mem::take(&mut self.runs) {
             let period = self.periods.get(run.outcome).copied().unwrap_or(self.default);
-            let (expires, began) = (run.closed + period, Instant::now());
+            let grace_ends = self.grace_ends.get(run.outcome).copied().unwrap_or(run.closed);
+            let (expires, began) = (grace_ends.max(run.closed + period), Instant::now());
             if self.is_stored(api, &run).await? {
                 let is_in_time = began < expires.max(self.changed) + PURGE_TIME;
                 ensure!(is_in_time, "violated: retention: {run:?} has outlived its retention of {period:?}");

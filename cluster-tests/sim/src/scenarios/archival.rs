@@ -121,9 +121,20 @@ pub(super) async fn extended_retention(cluster: &TestCluster) -> anyhow::Result<
     until("an empty backlog", async || matches!(has_due_rows(&leader), Ok(false))).await?;
     set_retention(&meta_leader, 1_000).await?;
     until("the run to expire", async || matches!(has_due_rows(&leader), Ok(true))).await?;
+    // The archiver reads the metadata before its first request, so the change must come after that.
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
+    world.blobs.set_faults(move |_| {
+        (counter.fetch_add(1, Ordering::Relaxed) == 0).then_some(Fault::Delay(Duration::from_secs(3)))
+    });
+    until("the archiver's first request", async || requests.load(Ordering::Relaxed) > 0).await?;
     world.network.cut_both(&leader.host, &meta_leader.host);
     set_retention(&meta_leader, 3_600_000).await?;
     sleep(Duration::from_secs(20)).await;
+    // A replica that was cut off would still have a purged run.
+    world.network.heal_both(&leader.host, &meta_leader.host);
+    cluster.recovered().await?;
+    sleep(Duration::from_secs(5)).await;
     let stored = archival::check(world, URI, &tenant.id, &runs).await?;
     ensure!(stored == 1, "violated: a run was purged within its retention");
     Ok(())

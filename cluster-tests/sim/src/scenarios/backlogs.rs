@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use bristlecone_proto::admin::TransferLeaderRequest;
 use bristlecone_proto::entity::{EntityId, Quarantine, input};
-use bristlecone_proto::node::meta_call;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, GetWorkflowExecutionHistoryRequest, PollActivityTaskQueueRequest,
@@ -15,12 +14,12 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_proto::{EntityKind, record};
 use bristlecone_storage::state::keys::slot_of;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tonic::Code;
 
 use super::concurrency::send_to_leader;
 use super::metadata::register;
-use super::{TestCluster, WAIT_TIMEOUT, complete_task, internals, poll, until};
+use super::{TestCluster, complete_task, internals, poll, until};
 use crate::nemesis::admin;
 use crate::node::SimNode;
 use crate::script;
@@ -161,7 +160,6 @@ async fn register_with_short_retention(mut api: Service, node: &SimNode, name: &
     let meta = internals(node)?.meta;
     let known = meta.view().namespace(name).context("the namespace is unknown")?.record.clone();
     let tenant = Tenant { name: name.into(), id: known.id.clone() };
-    let put = meta_call::Kind::PutNamespace(record::Namespace { retention: script::millis(1_000), ..known });
-    meta.call(put, Instant::now() + WAIT_TIMEOUT).await.map_err(|rejection| anyhow!(rejection.message))?;
+    super::metadata::put_without_grace(node, record::Namespace { retention: script::millis(1_000), ..known }).await?;
     Ok(tenant)
 }

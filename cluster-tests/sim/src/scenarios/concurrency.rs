@@ -33,7 +33,7 @@ const MAX: u32 = 2;
 const QUIET_TIME: Duration = Duration::from_secs(12);
 
 /// The attempts that workers have received and not completed.
-type Held = Arc<Mutex<Vec<PollActivityTaskQueueResponse>>>;
+pub(super) type Held = Arc<Mutex<Vec<PollActivityTaskQueueResponse>>>;
 
 /// Fills the limit from the shard that the broker leads, kills that node, and then lets two brokers compete.
 pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()> {
@@ -168,7 +168,7 @@ async fn set(cluster: &TestCluster, node: &Arc<SimNode>, max: u32) -> anyhow::Re
     Ok(admin(&cluster.world, node).set_concurrency_limit(request).await.map(drop)?)
 }
 
-async fn broker(cluster: &TestCluster, asked: &Arc<SimNode>) -> anyhow::Result<Arc<SimNode>> {
+pub(super) async fn broker(cluster: &TestCluster, asked: &Arc<SimNode>) -> anyhow::Result<Arc<SimNode>> {
     let id = status(&cluster.world, asked).await?.broker;
     cluster.world.nodes().into_iter().find(|node| node.id() == Some(id)).context("the broker is unknown")
 }
@@ -202,7 +202,7 @@ fn group_of(node: &SimNode, activity_id: &str) -> anyhow::Result<u64> {
 }
 
 /// Takes every task that it is given.
-async fn work(mut api: Service, held: Held) {
+pub(super) async fn work(mut api: Service, held: Held) {
     let task_queue = Some(script::queue());
     let request = PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
     loop {
@@ -213,7 +213,7 @@ async fn work(mut api: Service, held: Held) {
     }
 }
 
-async fn complete_all(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) {
+pub(super) async fn complete_all(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) {
     let tasks = std::mem::take(&mut *held.lock());
     for task in tasks {
         let request = RespondActivityTaskCompletedRequest { task_token: task.task_token.clone(), ..Default::default() };

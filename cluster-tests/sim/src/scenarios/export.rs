@@ -10,7 +10,7 @@ use bristlecone_migrate::export::wire::{ImportRequest, ImportResponse};
 use bristlecone_migrate::source::wire::DescribeClusterResponse;
 use bristlecone_migrate::temporal::{Call, Dialer, Temporal};
 use bristlecone_proto::Message;
-use bristlecone_proto::migration::{ExportNamespaceRequest, Options as ExportOptions, Phase};
+use bristlecone_proto::migration::{AbortMigrationRequest, ExportNamespaceRequest, Options as ExportOptions, Phase};
 use bristlecone_proto::record::TemporalEndpoint;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowIdConflictPolicy;
@@ -52,10 +52,7 @@ struct Stored {
 }
 
 pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
-    let options = Options { nodes: 3, shards: 2, mixed: false, small_caches: false, ..Options::draw(seed) };
-    let (cluster, target) = (TestCluster::unstarted(options)?, Target::default());
-    cluster.world.temporal.get_or_init(|| Arc::new(target.clone()) as Arc<dyn Dialer>);
-    let cluster = cluster.form().await?;
+    let (cluster, target) = form(seed, 2).await?;
     let acknowledged = Mutex::new(BTreeSet::new());
     let work = futures::future::join_all((0..WORKERS).map(|number| run_tasks(&cluster, number)));
     let (signals, export) = (send_signals(&cluster, &acknowledged), export(&cluster, &acknowledged));
@@ -79,17 +76,55 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     cluster.check()
 }
 
-/// Exports the namespace, and kills the metadata leader soon after each phase has begun.
-async fn export(cluster: &TestCluster, acknowledged: &Mutex<BTreeSet<String>>) -> anyhow::Result<()> {
-    let (world, mut rng) = (&cluster.world, Rng::of(cluster.world.options.seed, "crashes"));
-    until("the first signals", async || acknowledged.lock().len() >= 10 * WORKFLOWS.len()).await?;
+/// No export completes while a shard leader that has missed it still acknowledges writes.
+pub(super) async fn with_stale_leader(seed: u64) -> anyhow::Result<()> {
+    let (cluster, _) = form(seed, 1).await?;
+    let (_, [stale, meta_leader, _]) = cluster.roles().await?;
+    super::freeze_metadata(&stale)?;
+    begin(&cluster, &meta_leader).await?;
+    let mut views = internals(&meta_leader)?.meta.watch();
+    let has_moved = timeout(WAIT_TIMEOUT, views.wait_for(|view| phase_of(view) == Phase::Exported)).await.is_ok();
+    let is_acknowledged = cluster.start_workflow_at(&stale).await.is_ok();
+    ensure!(!(has_moved && is_acknowledged), "violated: export: a start was acknowledged after the export");
+    Ok(())
+}
+
+/// An abort deletes nothing in Temporal unless the namespace there may have copies of open runs.
+pub(super) async fn aborted(seed: u64) -> anyhow::Result<()> {
+    let (cluster, target) = form(seed, 1).await?;
+    let node = cluster.leader(META_GROUP)?;
+    begin(&cluster, &node).await?;
+    let abort = AbortMigrationRequest { namespace: NAMESPACE.into(), ..Default::default() };
+    admin(&cluster.world, &node).abort_migration(abort).await?;
+    let meta = internals(&node)?.meta;
+    until("the abort", async || phase_of(&meta.view()) == Phase::ExportStopped).await?;
+    ensure!(target.0.lock().namespace.is_some(), "violated: export: the closed runs in Temporal were deleted");
+    Ok(())
+}
+
+async fn form(seed: u64, shards: u32) -> anyhow::Result<(TestCluster, Target)> {
+    let options = Options { nodes: 3, shards, mixed: false, small_caches: false, ..Options::draw(seed) };
+    let (cluster, target) = (TestCluster::unstarted(options)?, Target::default());
+    cluster.world.temporal.get_or_init(|| Arc::new(target.clone()) as Arc<dyn Dialer>);
+    Ok((cluster.form().await?, target))
+}
+
+async fn begin(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<()> {
     let request = ExportNamespaceRequest {
         namespace: NAMESPACE.into(),
         target: Some(TemporalEndpoint { address: "temporal.test:7233".into(), ..Default::default() }),
         target_namespace: "elsewhere".into(),
         options: Some(ExportOptions { pause_max: script::millis(120_000), ..Default::default() }),
     };
-    admin(world, &cluster.other(&[])?).export_namespace(request).await?;
+    admin(&cluster.world, node).export_namespace(request).await?;
+    Ok(())
+}
+
+/// Exports the namespace, and kills the metadata leader soon after each phase has begun.
+async fn export(cluster: &TestCluster, acknowledged: &Mutex<BTreeSet<String>>) -> anyhow::Result<()> {
+    let (world, mut rng) = (&cluster.world, Rng::of(cluster.world.options.seed, "crashes"));
+    until("the first signals", async || acknowledged.lock().len() >= 10 * WORKFLOWS.len()).await?;
+    begin(cluster, &cluster.other(&[])?).await?;
     let phases = [Phase::ExportCopying, Phase::ExportDraining, Phase::ExportQuiescing, Phase::ExportHeld];
     for (at, millis) in [4_000, 0, 0, 1_500, 1_500].into_iter().enumerate() {
         let passed = phases.get(..at.min(3)).unwrap_or_default();
@@ -199,6 +234,10 @@ impl Stored {
             "UpdateNamespace" => {
                 let data = decode::<api::UpdateNamespaceRequest>(request)?.update_info.unwrap_or_default().data;
                 self.namespace.get_or_insert_default().data.extend(data);
+                Vec::new()
+            }
+            "DeleteNamespace" => {
+                self.namespace = None;
                 Vec::new()
             }
             "ListSearchAttributes" | "AddSearchAttributes" => Vec::new(),

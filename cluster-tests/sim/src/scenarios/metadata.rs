@@ -9,7 +9,7 @@ use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::node::list_remains::Table;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::enums::v1::{EventType, NamespaceState};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -102,6 +102,23 @@ pub(super) async fn deletion_with_stale_leader(cluster: &TestCluster) -> anyhow:
     until_removed(&current, &former).await
 }
 
+/// Checks that a namespace is not removed while a shard leader that has missed the deletion still adds runs to it.
+pub(super) async fn removal_with_stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (_, [stale, _, current]) = cluster.roles().await?;
+    let former = register(cluster, &stale).await?;
+    super::freeze_metadata(&stale)?;
+    // This is what a node leaves that dies during `DeleteNamespace`, before it has fenced the shards.
+    let (state, deleted) = (NamespaceState::Deleted.into(), Some(Default::default()));
+    let put = meta_call::Kind::PutNamespace(record::Namespace { state, deleted, ..record(&stale)? });
+    let changed = internals(&current)?.meta.call(put, Instant::now() + super::WAIT_TIMEOUT).await;
+    changed.map_err(|rejection| anyhow!(rejection.message))?;
+    sleep(Duration::from_secs(20)).await;
+    let is_removed = internals(&current)?.meta.view().namespace_by_id(&former.id).is_none();
+    let is_acknowledged = cluster.api(&stale).start_workflow_execution(former.start("orphan")).await.is_ok();
+    ensure!(!(is_removed && is_acknowledged), "violated: a start in a removed namespace was acknowledged");
+    Ok(())
+}
+
 /// Checks that no start is lost when a node that missed the entire deletion of a namespace becomes a shard's leader.
 pub(super) async fn deletion_before_stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [current, meta_leader, stale]) = cluster.roles().await?;
@@ -157,9 +174,21 @@ pub(super) async fn delete(cluster: &TestCluster, node: &Arc<SimNode>) -> Result
 
 /// Sets the retention directly, because the API's minimum is much longer than a scenario.
 pub(super) async fn set_retention(node: &SimNode, millis: u64) -> anyhow::Result<()> {
-    let put = meta_call::Kind::PutNamespace(record::Namespace { retention: script::millis(millis), ..record(node)? });
-    let changed = internals(node)?.meta.call(put, Instant::now() + super::WAIT_TIMEOUT).await;
-    changed.map(drop).map_err(|rejection| anyhow!(rejection.message))
+    put_without_grace(node, record::Namespace { retention: script::millis(millis), ..record(node)? }).await
+}
+
+/// Replaces a namespace's record, and ends the grace period if that has shortened its retention.
+pub(super) async fn put_without_grace(node: &SimNode, namespace: record::Namespace) -> anyhow::Result<()> {
+    let (meta, mut next) = (internals(node)?.meta, Some(namespace));
+    while let Some(namespace) = next {
+        let put = meta_call::Kind::PutNamespace(record::Namespace { retention_grace: None, ..namespace });
+        let changed = meta.call(put, Instant::now() + super::WAIT_TIMEOUT).await;
+        next = changed
+            .map_err(|rejection| anyhow!(rejection.message))?
+            .namespace
+            .filter(|it| it.retention_grace.is_some());
+    }
+    Ok(())
 }
 
 pub(super) fn record(node: &SimNode) -> anyhow::Result<record::Namespace> {

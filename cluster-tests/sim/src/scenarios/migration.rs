@@ -102,6 +102,40 @@ pub(super) async fn with_stale_proxy(seed: u64) -> anyhow::Result<()> {
     cluster.check()
 }
 
+/// No cutover completes while a shard leader that has missed it still lets calls to Temporal be acknowledged.
+pub(super) async fn with_stale_leader(seed: u64) -> anyhow::Result<()> {
+    let (_temporal, cluster) = clusters(seed).await?;
+    begin(&cluster).await?;
+    let (_, [stale, meta_leader, _]) = cluster.roles().await?;
+    cluster.api(&stale).start_workflow_execution(start(RECEIVER, "")).await?;
+    super::freeze_metadata(&stale)?;
+    drop(timeout(WAIT_TIMEOUT / 3, reach(&cluster, Phase::Watching, 0)).await);
+    let has_moved = phase_at(&meta_leader) >= Phase::Watching;
+    let is_acknowledged = cluster.api(&stale).signal_workflow_execution(timed(signal("late"))).await.is_ok();
+    ensure!(!(has_moved && is_acknowledged), "violated: migration: Temporal took a signal after the cutover");
+    Ok(())
+}
+
+/// Signals arrive without a break until the pause, so only the copy after the seal can have the last ones.
+pub(super) async fn under_signals(seed: u64) -> anyhow::Result<()> {
+    let (_temporal, cluster) = clusters(seed).await?;
+    begin(&cluster).await?;
+    let (application, node) = (Application::new(&cluster), cluster.other(&[])?);
+    cluster.api(&node).start_workflow_execution(start(RECEIVER, "")).await?;
+    reach(&cluster, Phase::Preparing, 0).await?;
+    for name in (0..1_000).map(|number| format!("signal {number}")) {
+        if phase_at(&node) >= Phase::Watching {
+            break;
+        }
+        if cluster.api(&node).signal_workflow_execution(timed(signal(&name))).await.is_ok() {
+            application.acknowledged.lock().push((RECEIVER.into(), Effect::Signal(name)));
+        }
+    }
+    reach(&cluster, Phase::Completed, 0).await?;
+    application.check().await?;
+    cluster.check()
+}
+
 /// While an application runs, the migration is aborted and begun again, and a shard splits. Then the importer dies in
 /// every phase, and so does a proxy.
 pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {

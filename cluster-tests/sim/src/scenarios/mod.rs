@@ -23,6 +23,7 @@ mod hold;
 mod isolated_leader;
 mod lasting;
 mod lost_tail;
+mod many_keys;
 mod metadata;
 mod migration;
 mod moves;
@@ -31,6 +32,7 @@ mod one_activity;
 mod one_way_link;
 mod recovery;
 mod redelivery;
+mod refusals;
 mod regions;
 mod remote_broker;
 mod repair;
@@ -153,6 +155,11 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("log-loses-its-tail", Some(Bug::LostTailAccepted)),
     ("replace-all-nodes", None),
     ("guarded-removal", None),
+    ("refused-for-space", None),
+    ("refused-membership-changes", None),
+    ("refused-deletions-and-takeovers", None),
+    ("rebuild-across-meta-leaders", None),
+    ("leave-during-stuck-split", None),
     ("removal-across-election", None),
     ("drain-during-transfer", None),
     ("stuck-move", None),
@@ -169,6 +176,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("full-disks-and-new-nodes", Some(Bug::ExportNeedsReserve)),
     ("lost-shard-and-readiness", None),
     ("many-new-workflow-limits", None),
+    ("many-keys-at-their-limit", None),
     ("move-across-power-failure", None),
     ("copies-of-different-times", Some(Bug::ColdStartInNextTerm)),
     ("copies-across-a-split", Some(Bug::ColdGroupsElectApart)),
@@ -201,6 +209,11 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("migration-with-stale-proxy", Some(Bug::BufferedSignalDropped)),
     ("migration-with-stale-proxy", Some(Bug::SealIgnored)),
     ("migration-under-crashes", None),
+    ("migration-with-stale-leader", None),
+    ("migration-under-signals", None),
+    ("export-aborted", None),
+    ("export-with-stale-leader", None),
+    ("removal-with-stale-leader", None),
     ("export-under-crashes", Some(Bug::ExportedUnsettled)),
     ("batch-runner-killed", None),
     ("stuck-runs", Some(Bug::StuckIndexKept)),
@@ -314,6 +327,13 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "guarded-removal" => moves::guarded_removal(seed).await,
             "removal-across-election" => moves::removal_across_election(seed).await,
             "drain-during-transfer" => moves::drain_during_transfer(&TestCluster::new(seed, 1).await?).await,
+            "rebuild-across-meta-leaders" => moves::rebuild_across_meta_leaders(seed).await,
+            "leave-during-stuck-split" => splits::during_leave(seed).await,
+            "refused-membership-changes" => refusals::of_membership_changes(&TestCluster::new(seed, 1).await?).await,
+            "refused-deletions-and-takeovers" => {
+                refusals::of_deletions_and_takeovers(&TestCluster::new(seed, 1).await?).await
+            }
+            "refused-for-space" => refusals::for_lack_of_space(&TestCluster::new(seed, 1).await?).await,
             "stuck-move" => moves::stuck(seed).await,
             "move-with-stale-leader" => moves::stale_leader(seed).await,
             "snapshot-across-partition" => snapshots::across_partition(seed).await,
@@ -335,6 +355,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "lasting-fault" => lasting::any_fault(seed).await,
             "full-disks-and-new-nodes" => lasting::full_disks_and_new_nodes(seed).await,
             "lost-shard-and-readiness" => lasting::lost_shard(seed).await,
+            "many-keys-at-their-limit" => {
+                many_keys::at_their_limit(&TestCluster::with_full_caches(seed, 3).await?).await
+            }
             "many-new-workflow-limits" => workflow_limits::many_at_once(&TestCluster::new(seed, 3).await?).await,
             "move-across-power-failure" => moves::across_power_failure(seed).await,
             "copies-of-different-times" => uneven_copies::in_every_order(seed).await,
@@ -361,6 +384,11 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "staged-reset-abandoned" => staged_reset::abandoned(seed).await,
             "migration-with-stale-proxy" => migration::with_stale_proxy(seed).await,
             "migration-under-crashes" => migration::under_crashes(seed).await,
+            "migration-with-stale-leader" => migration::with_stale_leader(seed).await,
+            "export-with-stale-leader" => export::with_stale_leader(seed).await,
+            "removal-with-stale-leader" => metadata::removal_with_stale_leader(&TestCluster::new(seed, 1).await?).await,
+            "migration-under-signals" => migration::under_signals(seed).await,
+            "export-aborted" => export::aborted(seed).await,
             "export-under-crashes" => export::under_crashes(seed).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "stuck-runs" => stuck_runs::counted_across_a_failover(&TestCluster::new(seed, 1).await?).await,
@@ -541,6 +569,12 @@ impl TestCluster {
 
 fn internals(node: &SimNode) -> anyhow::Result<Internals> {
     Ok(node.up().context("the node is down")?.internals)
+}
+
+/// Keeps a node's metadata as it is, although all of its links work.
+fn freeze_metadata(node: &SimNode) -> anyhow::Result<()> {
+    internals(node)?.groups.group(META_GROUP).context("the node has no metadata")?.refuse_entries(true);
+    Ok(())
 }
 
 fn leads(node: &SimNode, group: u64) -> bool {

@@ -7,6 +7,7 @@ use anyhow::{Context, ensure};
 use bristlecone_control::cluster_status::{ClusterView, REMOVABLE_AFTER};
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::{ClusterStatusRequest, DrainNodeRequest, MoveShardRequest, RemoveNodeRequest};
+use bristlecone_proto::node::ConfigurePlacement;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::metadata::register;
@@ -53,7 +54,7 @@ pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, 20).await?;
     let (world, (_, [leader, meta_leader, third])) = (&cluster.world, cluster.roles().await?);
     let target = cluster.join().await?;
-    tokio::spawn(leave(Arc::clone(world), third));
+    tokio::spawn(leave(Arc::clone(world), Arc::clone(&third)));
     let shows = async |holds: &dyn Fn(&ClusterView) -> bool| {
         status(&cluster, &meta_leader).await.is_ok_and(|view| holds(&view))
     };
@@ -65,6 +66,7 @@ pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
     until("a copy", async || shows(&|view| copies_to(view, &target)).await).await?;
     world.network.cut_both(&leader.host, &target.host);
     until("the problem", async || shows(&is_reported).await).await.context("violated")?;
+    ensure!(third.up().is_some(), "violated: moves: a node left before its replica had moved");
     let spare = cluster.join().await?;
     until("another target", async || shows(&|view| copies_to(view, &spare) && !is_reported(view)).await).await?;
     world.network.heal_both(&leader.host, &target.host);
@@ -128,6 +130,28 @@ pub(super) async fn guarded_removal(seed: u64) -> anyhow::Result<()> {
     cluster.join().await?;
     remove().await.context("violated: the removal is refused although a replacement has joined")?;
     cluster.settle().await
+}
+
+/// A dead node's replica is rebuilt after the delay, although each metadata leader restarts before that has passed.
+pub(super) async fn rebuild_across_meta_leaders(seed: u64) -> anyhow::Result<()> {
+    const DELAY: Duration = Duration::from_secs(100);
+    let (cluster, _) = with_slow_snapshots(seed, 0).await?;
+    let (world, (_, [.., dead])) = (&cluster.world, cluster.roles().await?);
+    cluster.configure(ConfigurePlacement { rebuild_after: DELAY.try_into().ok(), ..Default::default() }).await?;
+    cluster.join().await?;
+    let (dead_id, died) = (dead.id().context("no id")?, Instant::now());
+    world.crash(&dead, true);
+    loop {
+        sleep(DELAY * 2 / 5).await;
+        if world.shards().iter().all(|shard| !shard.replicas.contains(&dead_id)) {
+            ensure!(died.elapsed() >= DELAY, "violated: moves: the replica was rebuilt early");
+            return cluster.check();
+        }
+        ensure!(died.elapsed() < DELAY * 3, "violated: moves: each leader starts the delay over");
+        let leader = cluster.leader(META_GROUP)?;
+        world.crash(&leader, false);
+        world.start(&leader);
+    }
 }
 
 /// A removal succeeds although the meta group's leader dies while it has the request.

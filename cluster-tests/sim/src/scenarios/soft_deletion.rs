@@ -1,4 +1,5 @@
-//! A soft-deleted namespace fires no timer and loses no run, and its restore fires the timers that became due.
+//! A soft-deleted namespace fires no timer and loses no run, and its restore fires the timers that became due. Its
+//! timeouts fire only after the grace period, also under another leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::operatorservice::v1::{RestoreNamespaceRequest, SoftDeleteNamespaceRequest};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    GetWorkflowExecutionHistoryRequest, TerminateWorkflowExecutionRequest,
+    GetWorkflowExecutionHistoryRequest, StartWorkflowExecutionRequest, TerminateWorkflowExecutionRequest,
 };
 use bristlecone_storage::runtime::Clock;
 use tokio::time::sleep;
@@ -21,6 +22,8 @@ use crate::wire::Wire;
 
 /// The first timer is in its leader's memory at the deletion. The second becomes due under the next leader.
 const TIMERS: [(&str, u64); 2] = [("near", 20_000), ("far", 150_000)];
+/// The default grace period after a restore, in seconds.
+const GRACE: i64 = 30;
 const HOUR_MS: u64 = 3_600_000;
 /// How far another node's clock may be behind, in seconds.
 const CLOCK_SKEW_MAX: i64 = 2;
@@ -42,6 +45,10 @@ pub(super) async fn stops_and_resumes(cluster: &TestCluster) -> anyhow::Result<(
     })
     .await?;
 
+    let workflow_run_timeout = script::millis(20_000);
+    api.start_workflow_execution(StartWorkflowExecutionRequest { workflow_run_timeout, ..tenant.start("late") })
+        .await?;
+
     let wire = Wire { node: Arc::clone(&node), call_faults: Arc::clone(&cluster.world.call_faults) };
     let mut operator = OperatorServiceClient::new(wire);
     operator.soft_delete_namespace(SoftDeleteNamespaceRequest { namespace: namespace(), ..Default::default() }).await?;
@@ -55,18 +62,22 @@ pub(super) async fn stops_and_resumes(cluster: &TestCluster) -> anyhow::Result<(
     operator.restore_namespace(RestoreNamespaceRequest { namespace: namespace(), ..Default::default() }).await?;
     ensure!(exists(cluster, &node, "closed").await?, "violated: soft-deletion: retention removed a run");
     sleep(Duration::from_secs(5)).await;
-    for (id, _) in TIMERS {
+    cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await?;
+    sleep(Duration::from_secs(35)).await;
+    let timers = TIMERS.map(|(id, _)| (id, EventType::TimerFired, restored));
+    for (id, expected, due) in
+        timers.into_iter().chain([("late", EventType::WorkflowExecutionTimedOut, restored + GRACE)])
+    {
         let read = GetWorkflowExecutionHistoryRequest {
             namespace: namespace(),
             execution: execution(id, ""),
             ..Default::default()
         };
         let events = api.get_workflow_execution_history(read).await?.into_inner().history.unwrap_or_default().events;
-        let fired =
-            events.iter().find(|event| event.event_type() == EventType::TimerFired).and_then(|it| it.event_time);
+        let fired = events.iter().find(|event| event.event_type() == expected).and_then(|it| it.event_time);
         ensure!(
-            fired.is_some_and(|fired| fired.seconds + CLOCK_SKEW_MAX >= restored),
-            "violated: soft-deletion: the timer of {id} fired at {fired:?}, and the restore was at {restored}"
+            fired.is_some_and(|fired| (due - CLOCK_SKEW_MAX..due + 5).contains(&fired.seconds)),
+            "violated: soft-deletion: {id} has {expected:?} at {fired:?}, and the restore was at {restored}"
         );
     }
     Ok(())

@@ -253,6 +253,29 @@ pub(super) async fn during_rebuilds(seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A node leaves while a split is stuck. The split then ends with both halves on the other nodes.
+pub(super) async fn during_leave(seed: u64) -> anyhow::Result<()> {
+    let mut cluster = TestCluster::with_options(Options { shards: 1, mixed: false, ..Options::draw(seed) }).await?;
+    cluster.supervise();
+    cluster.freeze(true).await?;
+    let (world, (shard, [leader, _, leaving])) = (&cluster.world, cluster.roles().await?);
+    cluster.join().await?;
+    cluster.start_workflows(WORKFLOWS).await?;
+    let (parent, leaving_id, node) = (widest(&cluster)?, leaving.id().context("no id")?, internals(&leader)?);
+    let replica = node.groups.group(shard).context("the leader has no replica")?;
+    replica.pause_proposals(WAIT_TIMEOUT * 2);
+    tokio::spawn(request(Arc::clone(world), Arc::clone(&parent)));
+    ensure!(Step::Decided.wait(world, &parent).await, "there is no intent");
+    tokio::spawn(crate::resize::leave(Arc::clone(world), leaving));
+    let has_left = async || node.meta.view().present_nodes().all(|id| id != leaving_id);
+    until("the node to leave", has_left).await.context("violated: moves")?;
+    ensure!(replica.status().generation == parent.generation, "the split was not held up");
+    replica.pause_proposals(Duration::ZERO);
+    cluster.settle().await?;
+    ensure!(world.shards().len() == 2, "violated: {:?}", world.shards());
+    check_rows(&cluster).await
+}
+
 /// Splits a shard, and waits until the map has both halves.
 pub(super) async fn split(cluster: &TestCluster, parent: &Arc<Shard>) -> anyhow::Result<()> {
     let world = &cluster.world;

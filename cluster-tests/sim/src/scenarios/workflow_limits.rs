@@ -40,7 +40,7 @@ const MAX: usize = 2;
 /// Longer than any retry of a claim or a count, and than the interval of offers and reports.
 const QUIET_TIME: Duration = Duration::from_secs(12);
 /// More than the clocks of two nodes differ.
-const CLOCK_OFFSET_MAX: Duration = Duration::from_millis(500);
+pub(super) const CLOCK_OFFSET_MAX: Duration = Duration::from_millis(500);
 const FAULT_PHASE: Duration = Duration::from_secs(30);
 
 /// The ids of the top-level workflows that have had a task and have not completed.

@@ -62,7 +62,9 @@ pub(super) async fn lost_during_move(seed: u64) -> anyhow::Result<()> {
 pub(super) async fn change_factor(seed: u64) -> anyhow::Result<()> {
     let cluster = TestCluster::with_nodes(Options { nodes: 5, shards: 5, ..in_zones(seed) }).await?;
     for factor in [5, 1, 3] {
-        cluster.configure(ConfigurePlacement { replication_factor: Some(factor), ..Default::default() }).await?;
+        cluster
+            .configure(ConfigurePlacement { replication_factor: Some(factor), force: true, ..Default::default() })
+            .await?;
         tokio::try_join!(biased; cluster.settle(), cluster.start_workflows(WORKFLOWS))?;
         let shards = cluster.world.shards();
         ensure!(shards.iter().all(|shard| shard.replicas.len() == factor as usize), "violated: moves: {shards:?}");

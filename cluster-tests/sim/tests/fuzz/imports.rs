@@ -81,7 +81,7 @@ fn run_until(end: i64) -> ImportRun {
         run_id: "01a2ce8b-f245-7d1c-a1a2-96b94cd5b853".into(),
         batches: vec![History { events: all.into_iter().filter(|event| event.event_id < end).collect() }],
         state: Some(state),
-        pending_events: Vec::new(),
+        ..ImportRun::default()
     }
 }
 

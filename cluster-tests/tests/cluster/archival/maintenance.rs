@@ -70,7 +70,8 @@ async fn a_deleted_run_is_not_listed_and_not_archived_again() {
         ("-w unknown --all-runs", false, 6),
         (&format!("-w a -r {}", runs[1].1), false, 6),
         ("-w a --all-runs --dry-run", true, 6),
-        ("-w a --all-runs", true, 5),
+        ("-w a --all-runs", false, 6),
+        ("-w a --all-runs --yes", true, 5),
         (&format!("-w b -r {}", runs[1].1), true, 4),
     ] {
         let output = offline(&store, &format!("delete {arguments}"));
@@ -95,9 +96,9 @@ async fn a_restored_cluster_does_not_upload_a_deleted_run_again() {
     store.start();
     wait_archived(&cluster, 1).await;
     cluster.kill_all();
-    let unmounted = offline(&store, &format!("delete -w deleted --all-runs --visibility-from {root}/unmounted"));
+    let unmounted = offline(&store, &format!("delete -w deleted --all-runs -y --visibility-from {root}/unmounted"));
     crate::assert_error(&unmounted, "there is no archive at");
-    crate::assert_success(&offline(&store, "delete -w deleted --all-runs"));
+    crate::assert_success(&offline(&store, "delete -w deleted --all-runs --yes"));
 
     let mut restored = Cluster::unstarted("archive-restored-2", 1);
     archival::configure(&mut restored, &root);

@@ -36,14 +36,14 @@ async fn start_audited(name: &str, flags: &[&str]) -> (Secured, PathBuf, u16) {
 }
 
 /// Returns the complete lines of an audit log.
-fn records(path: &Path) -> Vec<Value> {
+pub(super) fn records(path: &Path) -> Vec<Value> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
     lines.map(|line| serde_json::from_str(line).expect("each line is JSON")).collect()
 }
 
 /// Waits for a record that has all the fields of `expected`, and returns it.
-async fn recorded(path: &Path, expected: Value) -> Value {
+pub(super) async fn recorded(path: &Path, expected: Value) -> Value {
     let fields = expected.as_object().expect("an object");
     until(&expected.to_string(), WAIT, || async {
         let records = records(path);
@@ -189,6 +189,9 @@ async fn no_successful_change_is_missing_during_a_tenants_flood_or_after_a_crash
     secured.cluster.kill_all();
 
     let begun: Vec<Value> = records(&path).into_iter().filter(|record| record["outcome"] == "started").collect();
+    let (effects, begun): (Vec<_>, Vec<_>) = begun.into_iter().partition(|it| it["service"] == "bristlecone.shard");
+    let methods: Value = effects.iter().map(|record| record["method"].clone()).collect();
+    assert_eq!(methods, json!(["TerminateRun", "TerminateRun", "DeleteRun"]));
     assert!(begun.iter().filter(|record| record["caller"] == "shop").count() >= 1_500);
     let of_bank = begun.iter().filter(|record| record["namespace"] == BANK).skip(1);
     let target = json!({"workflow_id": "w", "run_id": ""});

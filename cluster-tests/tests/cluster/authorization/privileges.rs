@@ -2,7 +2,9 @@
 
 use bristlecone_cluster_tests::api::payloads;
 use bristlecone_cluster_tests::jwt::{ISSUER, claims};
-use bristlecone_proto::admin::{CreateApiKeyRequest, WhoAmIRequest, WhoAmIResponse};
+use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::scrape;
+use bristlecone_proto::admin::{CreateApiKeyRequest, SetConcurrencyLimitRequest, WhoAmIRequest, WhoAmIResponse};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::*;
 use bristlecone_proto::temporal::api::common::v1::callback::Variant;
@@ -85,6 +87,28 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
     });
     assert_eq!(keys.await.as_array().map(Vec::len), Some(1));
     assert!(!events(&secured.root(), SHOP, "victim").await.contains(&EventType::WorkflowExecutionTerminated));
+}
+
+#[tier(ci)]
+async fn a_key_in_use_is_reported_before_it_expires() {
+    let port = free_port();
+    let secured = started("key-expiry", 1, &[&format!("--metrics-port={port}"), "--metrics-insecure"]).await;
+    let [lasting, ending, _] = ["lasting --ttl 15d", "ending --ttl 13d", "unused --ttl 1d"]
+        .map(|key| assert_success(&secured.cli(&format!("auth key create {key} --cluster --role read"))));
+    for key in [&lasting, &ending] {
+        let holder = Client { token: Some(key.trim().to_owned()), ..secured.anonymous(1) };
+        holder.send(&describe(SHOP)).await.expect("the key is valid");
+    }
+    until("the gauge", WAIT, || async {
+        let keys = scrape::metric(port, "api_keys_expiring").await;
+        if keys == Some(1.0) { Ok(()) } else { Err(keys) }
+    })
+    .await;
+    let health = || json(&secured.cli("cluster health -o json"), 0).to_string();
+    let report = health();
+    assert!(report.contains("(ending) expires at") && !report.contains("(lasting)"), "{report}");
+    assert_success(&secured.cli(&format!("auth key revoke {}", ending.trim())));
+    assert!(!health().contains("API key"));
 }
 
 #[tier(ci)]
@@ -230,7 +254,8 @@ async fn a_writer_changes_its_own_concurrency_limit_but_not_an_admins() {
     for max in [Some(5), Some(50)] {
         assert_eq!(writer.code(&change(max)).await, Code::Ok);
     }
-    assert_success(&secured.cli("task-queue limit set --namespace shop --task-queue exports --max 5"));
+    let limit = message!(SetConcurrencyLimitRequest { namespace: SHOP, task_queue: "exports", queue_max: 5_u32 });
+    admin.send(&limit).await.expect("set");
     for max in [Some(50), None] {
         assert!(writer.denied(&change(max)).await.contains("an admin set this"));
     }

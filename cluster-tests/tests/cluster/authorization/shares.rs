@@ -173,7 +173,7 @@ async fn cluster_wide_calls_of_a_tenant_leave_the_node_limit_to_others() {
 }
 
 /// Asserts that the first final response to a request is the rejection for this quota.
-async fn rejected<Q: Name>(client: &Client, request: &Q, quota: &str) {
+pub(super) async fn rejected<Q: Name>(client: &Client, request: &Q, quota: &str) {
     until(quota, WAIT, || async {
         let status = client.send_once(&path::<Q>(), request.encode_to_vec().into()).await.expect_err(quota);
         ensure!(status.code() == Code::ResourceExhausted && status.message().contains(quota), "{status:?}");

@@ -36,7 +36,10 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     let start =
         StartWorkflowExecutionRequest { input, workflow_task_timeout, ..start_request("w", "W", "q", &(), "w") };
     let too_large = StartWorkflowExecutionRequest { input: Some(blob(BYTES + 200)), ..start.clone() };
-    assert_eq!(api.start_with(too_large).await.expect_err("too large").message(), "Blob data size exceeds limit.");
+    assert_eq!(
+        api.start_with(too_large).await.expect_err("too large").message(),
+        "Blob data size exceeds limit. (setting: limit.blobSize.error)"
+    );
     let base = api.start_with(start).await.expect("started");
 
     // A child's input is in the parent's history and in its outbox.

@@ -18,7 +18,10 @@ struct Ca(CertifiedIssuer<'static, KeyPair>);
 
 impl Ca {
     fn new() -> Self {
-        let mut params = CertificateParams::default();
+        Self::with(CertificateParams::default())
+    }
+
+    fn with(mut params: CertificateParams) -> Self {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("signed"))
     }
@@ -60,6 +63,19 @@ fn server_only(params: &mut CertificateParams) {
 
 fn expired(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2020, 1, 1);
+}
+
+#[tier(ci)]
+async fn a_ca_that_expires_before_the_nodes_certificate_is_reported() {
+    let (mut cluster, mut params) = (Cluster::unstarted("node-ca-expiry", 1), CertificateParams::default());
+    params.not_after = time::OffsetDateTime::now_utc() + time::Duration::days(3);
+    let (dir, ca) = (cluster.node(1).dir.join("secret"), Ca::with(params));
+    mount(&dir, &ca.issue(NAME, |_| {}), &[&ca]);
+    cluster.node(1).flags.extend(flags(&dir));
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let health = stdout(&cluster.cli(1, &["health"]));
+    assert!(health.contains("or one of its issuers, expires at"), "{health}");
 }
 
 /// In the `ci` tier, this is covered by `renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node`.

@@ -95,6 +95,43 @@ async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
     assert_eq!(api.list("").await.expect("listed").len() as i64, LARGE_WORKFLOWS + 4);
 }
 
+#[tier(ci)]
+async fn an_interrupted_restore_that_continues_to_an_earlier_point_drops_the_later_rows() {
+    let mut source = Cluster::unstarted("restore-later", 1);
+    source.node(1).flags.push("--test-shards=1".into());
+    source.start_all();
+    source.wait_healthy().await;
+    let (uri, api) = (backup_uri(&mut source), Api::new(&source.addresses()));
+    let (backups, mut points) = (Backups { uri: uri.clone(), key_file: None, environment: Vec::new() }, Vec::new());
+    // The first input makes the base larger than the log, so that these points share it.
+    for (id, bytes) in [("kept", 1 << 20), ("loaded", 1), ("not loaded", 1)] {
+        api.start(id, "W", "q", &"x".repeat(bytes), id).await.expect("started");
+        points.push(backups.run(&source, &[]).await);
+    }
+    let mut logs = files_with_extension(&source.node(1).dir.join("backups"), "log");
+    logs.retain(|file| file.to_string_lossy().contains("/log/2/"));
+    logs.sort();
+    points.push(backups.run(&source, &["--full"]).await);
+    source.kill_all();
+    flip_last_bit(&logs[logs.len() - 1..]);
+
+    let point = |number: usize| ["--from", uri.as_str(), "--point", points[number]["id"].as_str().expect("an id")];
+    let continues_to = |cluster: &mut Cluster, number| {
+        assert_error(&cluster.restore(1, &point(2)), "is corrupt");
+        let output = cluster.restore(1, &point(number));
+        assert_success(&output);
+        stderr(&output).contains("continuing the interrupted restore")
+    };
+    assert!(!continues_to(&mut Cluster::unstarted("restore-other-base", 1), 3), "the rows are from another base");
+    let mut cluster = Cluster::unstarted("restore-earlier", 1);
+    assert!(continues_to(&mut cluster, 0));
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    api.describe("kept").await.expect("restored");
+    assert_eq!(api.describe("loaded").await.expect_err("it is later").code(), tonic::Code::NotFound);
+}
+
 /// Corrupts intact files, and repairs those that it has corrupted before.
 fn flip_last_bit(files: &[PathBuf]) {
     for file in files {

@@ -38,6 +38,27 @@ async fn closed(what: &str, mut stream: impl AsyncRead + Unpin) {
     drop(within(what, CLOSE_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
 }
 
+#[tier(ci)]
+async fn the_certificates_and_cas_of_clients_are_reported_before_they_expire() {
+    const DAY: i64 = 86_400;
+    let mut server = Server::start("tls-client-expiry", &[]).await;
+    let (certs, address) = (&server.certs.clone(), &server.address.clone());
+    let health = || stdout(&run(certs, &format!("cluster health --address {address} --tls-ca-path ca.crt")));
+    for (days_left, is_reported) in [(3, true), (300, false)] {
+        let (cert, key) = issue(certs, "client-ca", ClientAuth, (-100 * DAY, days_left * DAY));
+        server.install(&[("clients/worker.crt", &cert), ("clients/worker.key", &key)]);
+        open(&certs.client("worker").connector().expect("valid files"), address).await.expect("connected");
+        server.wait_for_metric("certificates_expiring", |count| count == f64::from(is_reported)).await;
+        assert_eq!(health().contains("a client's certificate expires at"), is_reported, "{}", health());
+    }
+    let mut params = rcgen::CertificateParams::default();
+    params.not_after = OffsetDateTime::now_utc() + time::Duration::days(3);
+    let ending = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("signed").pem();
+    server.install(&[("client-ca.crt", &(certs.read("client-ca.crt") + &ending))]);
+    server.wait_for_metric("certificates_expiring", |count| count == 1.0).await;
+    assert!(health().contains("a CA in --tls-client-ca expires at"), "{}", health());
+}
+
 #[tier(ci, needs(openssl))]
 async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     let mut server = Server::start("tls-client-auth", &["--tls-client-auth=required", "--tls-min-version=1.2"]).await;

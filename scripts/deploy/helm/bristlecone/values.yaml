@@ -164,6 +164,7 @@ restore:
   # Make a copy for testing, which rejects the original's task tokens and never uses an archive.
   clone: false
 
+# Each pod also keeps 1GiB of audit records on its volume. `--audit-log-size` in extraArgs changes that.
 log:
   level: info
   format: json
@@ -316,7 +317,7 @@ metrics:
   # Needs the Prometheus Operator.
   serviceMonitor:
     enabled: false
-    # A Secret whose `key` is an API key with read access to the cluster. Required unless the port is insecure.
+    # A Secret whose `key` is an API key with the cluster's metrics role. Required unless the port is insecure.
     apiKeySecret: ""
     interval: 30s
     scrapeTimeout: ""

@@ -14,7 +14,7 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::{Dropped, Lane, Record};
+use super::{Dropped, Lane, Record, rotation};
 
 /// Bytes of each lane's records that may wait for the disk.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
@@ -64,12 +64,17 @@ struct Writer {
     file: File,
     dropped: Arc<Dropped>,
     is_failing: bool,
+    /// The size at which the file is rotated. `None` if that is left to the operator.
+    rotate_at: Option<u64>,
 }
 
 impl AuditFile {
-    pub fn open(path: &Path, dropped: Arc<Dropped>) -> anyhow::Result<Self> {
+    pub fn open(path: &Path, bytes_max: Option<u64>, dropped: Arc<Dropped>) -> anyhow::Result<Self> {
         let file = open(path).with_context(|| cannot_open(path))?;
-        let writer = Writer { path: path.to_owned(), file, dropped: Arc::clone(&dropped), is_failing: false };
+        _ = platform::reserve(&file, file.metadata()?.len(), RESERVE_BYTES);
+        let rotate_at = bytes_max.map(|bytes| bytes / rotation::FILES);
+        let writer =
+            Writer { path: path.to_owned(), file, dropped: Arc::clone(&dropped), is_failing: false, rotate_at };
         let (commands, received) = mpsc::channel();
         let thread = std::thread::Builder::new().name("audit".to_owned());
         thread.spawn(move || writer.run(received)).context("cannot start the audit log's thread")?;
@@ -86,8 +91,8 @@ impl AuditFile {
         allowed.map_err(io::Error::from).with_context(|| cannot_open(path))
     }
 
-    pub fn append(&self, lane: Lane, record: &Record<'_>) {
-        let line = Line::new(lane, record);
+    pub fn append(&self, lane: Lane, record: &Record) {
+        let line = Line::new(lane, std::slice::from_ref(record));
         if lane == Lane::Calls {
             return self.send(Command::Append(line));
         }
@@ -97,9 +102,9 @@ impl AuditFile {
         }
     }
 
-    /// Appends the first record of a call, and waits until it is on disk.
-    pub async fn append_synced(&self, record: &Record<'_>, may_use_reserve: bool) -> Result<(), String> {
-        let (mut line, (synced, outcome)) = (Line::new(Lane::Calls, record), oneshot::channel());
+    /// Appends the records that precede an effect, and waits until they are on disk.
+    pub async fn append_synced(&self, records: &[Record], may_use_reserve: bool) -> Result<(), String> {
+        let (mut line, (synced, outcome)) = (Line::new(Lane::Calls, records), oneshot::channel());
         if let Some(space) = self.space(Lane::Calls) {
             line._space = space.acquire_many_owned(line.bytes()).await.ok();
         }
@@ -128,14 +133,18 @@ impl AuditFile {
 }
 
 impl Line {
-    fn new(lane: Lane, record: &Record<'_>) -> Self {
-        let mut json = serde_json::to_vec(record).expect("a record has only strings and numbers");
-        json.push(b'\n');
-        Self { lane, json, dropped_before: record.dropped_before, _space: None }
+    fn new(lane: Lane, records: &[Record]) -> Self {
+        let mut json = Vec::new();
+        for record in records {
+            serde_json::to_writer(&mut json, record).expect("a record has only strings and numbers");
+            json.push(b'\n');
+        }
+        Self { lane, json, dropped_before: records.iter().map(|record| record.dropped_before).sum(), _space: None }
     }
 
+    /// Returns the space that this takes in its queue. What exceeds the queue waits until that is empty.
     fn bytes(&self) -> u32 {
-        u32::try_from(self.json.len()).unwrap_or(u32::MAX)
+        u32::try_from(self.json.len().min(QUEUE_BYTES_MAX)).unwrap_or(u32::MAX)
     }
 }
 
@@ -161,11 +170,30 @@ impl Writer {
                 }
             }
             self.sync(&mut unsynced);
+            if let Err(error) = self.rotate_if_full() {
+                tracing::error!(path = %self.path.display(), %error, "cannot rotate the audit log");
+            }
         }
     }
 
+    fn rotate_if_full(&mut self) -> io::Result<()> {
+        let Some(bytes_max) = self.rotate_at else { return Ok(()) };
+        if self.file.metadata()?.len() < bytes_max {
+            return Ok(());
+        }
+        match self.path.symlink_metadata() {
+            Ok(found) if found.is_file() => rotation::shift(&self.path)?,
+            // A link, such as /dev/stdout, must stay in place.
+            Ok(_) => return Ok(()),
+            // An earlier attempt could not create the new file.
+            Err(_) => {}
+        }
+        self.switch_file()
+    }
+
     fn append(&mut self, line: &Line) {
-        if line.lane.is_denial() && self.file.metadata().is_ok_and(|file| file.len() >= DENIALS_FILE_BYTES_MAX) {
+        let bytes_max = DENIALS_FILE_BYTES_MAX + self.rotate_at.unwrap_or(0);
+        if line.lane.is_denial() && self.file.metadata().is_ok_and(|file| file.len() >= bytes_max) {
             self.dropped.count(line.lane, "file_full", line.dropped_before);
         } else if self.write(line, line.lane == Lane::Calls).is_err() {
             self.dropped.count(line.lane, "write_failed", line.dropped_before);

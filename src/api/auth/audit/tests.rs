@@ -4,7 +4,7 @@ use bristlecone_storage::runtime::SystemClock;
 use serde_json::Value;
 
 use super::*;
-use crate::auth::{Guard, Origin, Requirement};
+use crate::auth::{Guard, Method, Origin, Requirement};
 
 const METHOD: Method = Method {
     service: "Admin",
@@ -15,14 +15,16 @@ const METHOD: Method = Method {
 };
 
 fn open(path: &Path) -> AuditLog {
-    AuditLog::open(Some(path), Arc::new(SystemClock)).expect("the file opens")
+    let destination = AuditDestination { path: path.to_owned(), bytes_max: None, is_also_logged: false };
+    AuditLog::open(Some(&destination), Arc::new(SystemClock)).expect("the file opens")
 }
 
 fn event<'a>(outcome: Outcome, claims: Option<&'a Claims>, namespace: &'a str) -> Event<'a> {
     Event {
         outcome,
         call: u64::from(outcome != Outcome::Denied),
-        method: METHOD,
+        service: METHOD.service,
+        method: METHOD.name,
         claims,
         remote: None,
         namespace,
@@ -76,7 +78,7 @@ async fn a_large_file_takes_only_administrative_records() {
 #[tokio::test]
 async fn a_call_that_is_dropped_is_recorded_as_interrupted() {
     let file = tempfile::NamedTempFile::new().expect("a file");
-    let guard = Arc::new(Guard { audit: Some(open(file.path())), ..Guard::default() });
+    let guard = Arc::new(Guard { audit: Some(Arc::new(open(file.path()))), ..Guard::default() });
     let caller = guard.admit(METHOD, Origin::default()).await.expect("allowed").expect("the call is audited");
     caller.begin("", Vec::new()).await.expect("written");
     assert!(std::fs::read_to_string(file.path()).expect("readable").contains("\"started\""));

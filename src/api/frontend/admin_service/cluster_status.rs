@@ -13,7 +13,7 @@ use bristlecone_base::live_charts::History;
 use bristlecone_base::members::ask_members;
 use bristlecone_base::single_flight::SingleFlight;
 use bristlecone_control::cluster_status::{self, ClusterView};
-use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::{MetaView, api_keys};
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::admin::{
     BackupStatusResponse, BackupSummary, ClusterStatusRequest, ClusterStatusResponse, Overview,
@@ -100,7 +100,9 @@ async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
             .collect(),
         time: Some(timestamp(time)),
         backup: backup_summary(&backup),
+        api_key_warnings: api_keys::warnings(&view, time),
         backup_warnings: backup.warnings,
+        retention_warnings: super::retention::warnings(&view, time),
         migration_warnings: bristlecone_migrate::job::warnings(&view, time),
         ..ClusterStatusResponse::default()
     };

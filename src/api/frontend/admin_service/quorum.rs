@@ -202,4 +202,39 @@ mod tests {
             assert_eq!(is_needed(&growing, 2), needed);
         }
     }
+
+    #[test]
+    fn the_leader_with_the_highest_term_is_believed() {
+        // Only the current leader knows that node 3 takes no entries.
+        for current in [1, 2] {
+            let two_leaders = change(reports_of(&[1, 2, 3, 4], &[1, 2, 3], current), |node, status| {
+                if node == current {
+                    (status.term, status.stalled_ms) = (8, [(3, 9_000)].into());
+                } else if node != 3 {
+                    (status.term, status.leader) = (7, node);
+                }
+            });
+            assert!(is_needed(&two_leaders, 4), "node {current} leads");
+        }
+    }
+
+    #[test]
+    fn a_membership_that_only_the_leader_has_does_not_release_a_voter() {
+        let uncommitted = change(reports_of(&[1, 2, 3, 4], &[1, 2], 1), |node, status| {
+            if node == 1 {
+                status.voters = vec![1, 2, 3];
+            }
+        });
+        assert!(is_needed(&uncommitted, 4));
+    }
+
+    #[test]
+    fn a_suspension_counts_while_there_is_no_leader() {
+        let electing = change(reports_of(&[1, 2, 3], &[1, 2], 0), |node, status| {
+            if node == 1 {
+                status.suspended = vec![2];
+            }
+        });
+        assert!(is_needed(&electing, 3));
+    }
 }

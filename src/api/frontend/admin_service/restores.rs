@@ -9,7 +9,7 @@ use bristlecone_proto::admin::recreate_namespace_request::Change;
 use bristlecone_proto::admin::{
     RecreateNamespaceRequest, RecreateNamespaceResponse, RestoreEntityRequest, RestoreEntityResponse,
 };
-use bristlecone_proto::entity::{EntityId, Import, import};
+use bristlecone_proto::entity::{EntityId, Import, Rejection, import};
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::node::{Done, deployment_change, meta_call};
@@ -31,10 +31,7 @@ pub(crate) async fn recreate_namespace(
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
     let namespace = match (view.namespace(&name), request.settings) {
-        (Some(entry), _) if entry.is_deleted() || entry.is_soft_deleted() => {
-            let message = format!("namespace {name} is deleted; `bristlecone namespace undelete` may bring it back");
-            return Err(reply::failed_precondition(message));
-        }
+        (Some(entry), _) if entry.is_deleted() => return Err(deleted(&name)),
         (Some(entry), _) if request.finish => {
             admin.meta.change_migration(&entry.record.id, 0, Kind::EndRestore(Done {}), deadline).await?
         }
@@ -111,12 +108,11 @@ pub(crate) async fn restore_entity(
         | (Some(import::Kind::Schedule(_)), EntityKind::Schedule) => None,
         _ => return Err(reply::invalid_argument("only workflows and schedules can be restored")),
     };
-    if admin.meta.view().namespace_by_id(&entity.namespace_id).is_none() {
+    if check_destination(admin, &entity).is_err() {
+        // Stale metadata must not cause a final rejection.
         admin.meta.catch_up().await?;
+        check_destination(admin, &entity)?;
     }
-    let view = admin.meta.view();
-    let entry = view.namespace_by_id(&entity.namespace_id).filter(|entry| entry.record.name == entity.namespace);
-    require_accepts_restores(&entry.ok_or_else(|| reply::namespace_not_found(&entity.namespace))?.record)?;
     match admin.router.call(&entity, Import { is_copy: false, marker_counter: 0, ..import }, deadline).await {
         Ok(progress) => Ok(RestoreEntityResponse { existed: false, pending_event_ids: progress.pending_event_ids }),
         Err(rejection) if rejection.code == code::ALREADY_EXISTS => match run_id {
@@ -126,6 +122,24 @@ pub(crate) async fn restore_entity(
         },
         Err(rejection) => Err(rejection),
     }
+}
+
+fn check_destination(admin: &Admin, entity: &EntityId) -> Result<()> {
+    let (view, name) = (admin.meta.view(), &entity.namespace);
+    let entry = view.namespace(name).ok_or_else(|| reply::namespace_not_found(name))?;
+    if entry.is_deleted() {
+        return Err(deleted(name));
+    }
+    if entry.record.id != entity.namespace_id {
+        return Err(reply::failed_precondition(format!("namespace {name} has another id than when the restore began")));
+    }
+    require_accepts_restores(&entry.record)
+}
+
+fn deleted(name: &str) -> Rejection {
+    reply::failed_precondition(format!(
+        "namespace {name} is deleted; `bristlecone namespace undelete` may bring it back"
+    ))
 }
 
 /// An export would miss a restored run, because it reads closed runs in the order of their closes.

@@ -1,13 +1,19 @@
-//! `ResumeCluster` ends a hold, unless another cluster may be running the same workflows.
+//! `ResumeCluster` ends a hold, unless another cluster may be running the same workflows, or retention would delete
+//! runs that the operator may not expect. A restored cluster then continues the backup schedule of its source.
+
+mod expired;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_backup::agent::Purpose;
 use bristlecone_backup::{PointRef, PointSelector, Repository, format_time};
+use bristlecone_engine::metadata::backup;
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::reply;
 use bristlecone_migrate::job;
 use bristlecone_proto::admin::{ResumeClusterRequest, ResumeClusterResponse};
+use bristlecone_proto::backup::{SetSchedule, change};
 use bristlecone_proto::node::{Done, meta_call};
 use bristlecone_proto::record::Restore;
 use tokio::time::{Instant, sleep, timeout};
@@ -22,6 +28,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(15);
 const CLOCK_DIFFERENCE_MAX: i64 = 600 * 1_000_000_000;
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+const DESTINATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) async fn resume_cluster(
     admin: &Admin,
@@ -33,6 +40,8 @@ pub(crate) async fn resume_cluster(
     if request.allow_outbound && !view.is_clone() {
         return Err(reply::invalid_argument("--allow-outbound is only for a cluster that was restored with --clone"));
     }
+    // This comes first, because --force, which the other refusals suggest, also accepts the deletion.
+    notes.extend(expired::check(admin, &view, request, deadline).await?);
     match (view.hold().filter(|_| !request.force), &view.cluster.restore) {
         (Some(HoldKind::ReadOnly), _) => {
             return Err(reply::failed_precondition(
@@ -56,8 +65,34 @@ pub(crate) async fn resume_cluster(
             notes.push(format!("namespace {} stays held. {}", entry.record.name, job::summary(migration)));
         }
     }
+    let mut backup_destination = String::new();
+    if let Some(inherited) = admin.meta.view().backup.inherited.clone() {
+        match continue_backups(admin, inherited, deadline).await {
+            Ok(uri) => backup_destination = uri,
+            Err(rejection) => notes.push(format!(
+                "the backup schedule was not continued: {}. Correct that and repeat this command, or run `bristlecone \
+                 backup schedule`",
+                rejection.message
+            )),
+        }
+    }
     admin.meta.catch_up().await?;
-    Ok(ResumeClusterResponse { was_held: view.is_held(), restore: admin.meta.view().cluster.restore.clone(), notes })
+    let restore = admin.meta.view().cluster.restore.clone();
+    Ok(ResumeClusterResponse { was_held: view.is_held(), restore, notes, backup_destination })
+}
+
+/// Sets the source's schedule if the new members can use its destination, and returns that URI.
+async fn continue_backups(admin: &Admin, inherited: SetSchedule, deadline: Instant) -> Result<String> {
+    let (source, limit) = (inherited.target.unwrap_or_default(), deadline.min(Instant::now() + DESTINATION_TIMEOUT));
+    let (target, _) = admin.backup.check_destination(&source.uri, Purpose::Schedule { prunes: false }, limit).await?;
+    if target.key_id.is_empty() && !source.key_id.is_empty() {
+        return Err(reply::failed_precondition(
+            "the backups were encrypted, but these nodes have no --backup-key-file",
+        ));
+    }
+    let schedule = SetSchedule { target: Some(target), schedule: inherited.schedule };
+    admin.meta.call(backup::call(change::Kind::SetSchedule(schedule)), deadline).await?;
+    Ok(source.uri)
 }
 
 /// Fails if the source still stores restore points. If its store cannot be read, this only returns a warning, because

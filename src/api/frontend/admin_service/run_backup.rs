@@ -1,5 +1,6 @@
 //! `RunBackup` checks the destination and records a request for a backup. `BackupStatus` shows its progress.
 
+use bristlecone_backup::agent::Purpose;
 use bristlecone_engine::metadata::backup::call;
 use bristlecone_proto::admin::{RunBackupRequest, RunBackupResponse};
 use bristlecone_proto::backup::{RequestRun, change};
@@ -12,7 +13,7 @@ pub(crate) async fn run_backup(
     request: RunBackupRequest,
     deadline: Instant,
 ) -> Result<RunBackupResponse> {
-    let (target, notes) = admin.backup.check_destination(&request.destination, false, deadline).await?;
+    let (target, notes) = admin.backup.check_destination(&request.destination, Purpose::Run, deadline).await?;
     let run = change::Kind::RequestRun(RequestRun { target: Some(target), full: request.full });
     Ok(RunBackupResponse { run: admin.meta.call(call(run), deadline).await?.backup_run, notes })
 }

@@ -1,5 +1,6 @@
 //! `ScheduleBackup` replaces the backup schedule, or turns backups off.
 
+use bristlecone_backup::agent::Purpose;
 use bristlecone_backup::format_time;
 use bristlecone_engine::metadata::backup::{call, is_continuous};
 use bristlecone_machine::reply;
@@ -28,7 +29,8 @@ pub(crate) async fn schedule_backup(
     } else {
         let schedule = schedule_of(&request)?;
         let prunes = schedule.keep.is_some() && !request.force;
-        let (target, mut notes) = admin.backup.check_destination(&request.destination, prunes, deadline).await?;
+        let (target, mut notes) =
+            admin.backup.check_destination(&request.destination, Purpose::Schedule { prunes }, deadline).await?;
         let view = admin.meta.view();
         if !request.force {
             refuse_losses(admin, &target, schedule).await?;

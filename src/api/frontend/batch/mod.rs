@@ -5,6 +5,7 @@
 #![allow(deprecated, reason = "current tools still send fields that the API has renamed")]
 
 pub mod job;
+pub(crate) mod plan;
 pub(crate) mod progress;
 pub(crate) mod request;
 pub mod workflow;

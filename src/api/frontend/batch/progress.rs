@@ -24,6 +24,8 @@ pub struct Progress {
     pub is_extrapolated: bool,
     pub success_count: i64,
     pub error_count: i64,
+    /// How many of the successes were [skipped](Effect::Skipped). Temporal's API has no count for them.
+    pub skipped_count: i64,
     /// Executions of the current page that have not been processed yet.
     pub pending: Vec<Target>,
     /// Whether the current page is the last.
@@ -31,6 +33,14 @@ pub struct Progress {
     /// The first executions on which the operation failed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<FailedTarget>,
+}
+
+/// What became of an execution on which the operation did not fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    Applied,
+    /// By its turn, it had closed, was gone, no longer matched, or had no activity to change.
+    Skipped,
 }
 
 /// An execution on which the operation failed.
@@ -82,9 +92,10 @@ pub struct Stats {
 
 impl Progress {
     /// Records the outcome for an execution of the current page. Does nothing if it is no longer pending.
-    pub fn done(&mut self, target: &Target, outcome: Result<(), String>) {
+    pub fn done(&mut self, target: &Target, outcome: Result<Effect, String>) {
         let Some(place) = self.pending.iter().position(|pending| pending == target) else { return };
         self.pending.swap_remove(place);
+        self.skipped_count += i64::from(outcome == Ok(Effect::Skipped));
         let Err(reason) = outcome else {
             self.success_count += 1;
             return;
@@ -132,8 +143,8 @@ mod tests {
         let pending = (1..=3).map(execution).collect();
         let cursor = Some(Cursor { sort_key: vec![0, 255], ..Cursor::default() });
         let mut progress = Progress { cursor, total_estimate: 3, pending, ..Progress::default() };
-        progress.done(&execution(1), Ok(()));
-        progress.done(&execution(1), Ok(()));
+        progress.done(&execution(1), Ok(Effect::Applied));
+        progress.done(&execution(1), Ok(Effect::Applied));
         progress.done(&execution(3), Err("rejected".into()));
         let read: Progress = read(Some(&payloads(json(&progress)))).expect("progress round-trips");
         assert_eq!(read, progress);

@@ -185,6 +185,28 @@ pub fn operation_type(operation: &Operation) -> BatchOperationType {
     }
 }
 
+/// Returns an operation of this type with default parameters.
+pub fn operation_of(kind: BatchOperationType) -> Option<Operation> {
+    let all = [
+        Operation::TerminationOperation(Default::default()),
+        Operation::SignalOperation(Default::default()),
+        Operation::CancellationOperation(Default::default()),
+        Operation::DeletionOperation(Default::default()),
+        Operation::ResetOperation(Default::default()),
+        Operation::UpdateWorkflowOptionsOperation(Default::default()),
+        Operation::UnpauseActivitiesOperation(Default::default()),
+        Operation::ResetActivitiesOperation(Default::default()),
+        Operation::UpdateActivityOptionsOperation(Default::default()),
+        Operation::TerminateActivitiesOperation(Default::default()),
+        Operation::CancelActivitiesOperation(Default::default()),
+        Operation::DeleteActivitiesOperation(Default::default()),
+        Operation::TerminateNexusOperationsOperation(Default::default()),
+        Operation::CancelNexusOperationsOperation(Default::default()),
+        Operation::DeleteNexusOperationsOperation(Default::default()),
+    ];
+    all.into_iter().find(|operation| operation_type(operation) == kind)
+}
+
 /// Returns the identity of the caller that requested the operation.
 pub fn identity(operation: &Operation) -> &str {
     match operation {
@@ -221,8 +243,8 @@ pub fn filter(
     if request.visibility_query.is_empty() {
         return Ok(None);
     }
-    // In a list request a blank query matches everything. Here it is far more likely to be an unset variable.
-    if Query::parse(&request.visibility_query)? == Query::default() {
+    // In a list request a query without a condition matches everything. Here it probably has an unset variable.
+    if Query::parse(&request.visibility_query)?.condition.is_none() {
         return Err(FilterError::Invalid("the query is blank".into()));
     }
     let mut filter = match target_kind(request.operation.as_ref()) {
@@ -328,7 +350,7 @@ mod tests {
             Ok(format!("{open} AND (TemporalPauseInfo = 'property:activityType=it''s' AND ({asked}))"))
         );
         assert_eq!(of("", terminate()), Ok(String::new()));
-        for query in [" ", "/* none */", "GROUP BY ExecutionStatus"] {
+        for query in [" ", "/* none */", "ORDER BY StartTime", "GROUP BY ExecutionStatus"] {
             assert!(of(query, terminate()).is_err(), "{query:?}");
         }
     }

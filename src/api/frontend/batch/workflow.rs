@@ -42,12 +42,15 @@ pub fn start_request(request: &StartBatchOperationRequest, request_id: String) -
     let kind = operation.map(operation_type).map_or("", name);
     let user = operation.map_or("", identity);
     let mut memo = vec![(TYPE_MEMO, json(&kind)), (REASON_MEMO, json(&request.reason))];
-    let listed: Vec<_> = request.executions.iter().map(|it| (&it.workflow_id, &it.run_id)).collect();
-    memo.push(if listed.is_empty() {
-        (QUERY_MEMO, json(&request.visibility_query))
-    } else {
-        (EXECUTIONS_MEMO, json(&listed))
-    });
+    let plan = super::plan::of(request).ok().flatten();
+    let planned = plan.iter().flat_map(|plan| &plan.runs).map(|it| (&it.business_id, &it.run_id));
+    let listed: Vec<_> = request.executions.iter().map(|it| (&it.workflow_id, &it.run_id)).chain(planned).collect();
+    if request.executions.is_empty() {
+        memo.push((QUERY_MEMO, json(plan.as_ref().map_or(&request.visibility_query, |plan| &plan.query))));
+    }
+    if !listed.is_empty() {
+        memo.push((EXECUTIONS_MEMO, json(&listed)));
+    }
     let attributes = [(USER_ATTRIBUTE, user), ("TemporalNamespaceDivision", DIVISION)];
     StartWorkflowExecutionRequest {
         namespace: request.namespace.clone(),

@@ -1,6 +1,10 @@
 //! Asks brokers about the pollers and backlogs of a version's task queues.
 
+use std::time::Duration;
+
+use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::deployments::VersionEntry;
+use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::versioning::version_string;
 use bristlecone_proto::node::deployment_change::{Kind, QueueCheck};
 use bristlecone_proto::node::{DeploymentChange, QueueDescription, QueueKey, TaskKind};
@@ -13,6 +17,7 @@ use crate::frontend::{Frontend, Result};
 
 /// Maximum number of queues that one call describes at the same time.
 const CONCURRENT_DESCRIBES: usize = 16;
+const POLLERS_RETRY: RetryPolicy = RetryPolicy::constant("version_pollers", Duration::from_millis(200));
 
 impl Frontend {
     /// Returns a version's share of each of `queues`, in the same order.
@@ -96,15 +101,26 @@ impl Frontend {
         Ok(check)
     }
 
+    /// Returns whether a version has pollers. If its queues have just moved, waits until their brokers can tell.
     async fn has_pollers(&self, namespace_id: &str, entry: &VersionEntry, deadline: Instant) -> Result<bool> {
-        let queues = entry.info.task_queue_infos.clone();
+        let attempt = || async {
+            let unknown = || reply::plain(code::UNAVAILABLE, "the version's pollers are moving between nodes; retry");
+            self.find_pollers(namespace_id, entry, deadline).await.transpose().ok_or_else(unknown)
+        };
+        POLLERS_RETRY.begin().until(deadline).run(attempt, |_| true).await?
+    }
+
+    /// Returns whether a version has pollers, or `None` if its brokers may not know them yet.
+    async fn find_pollers(&self, namespace_id: &str, entry: &VersionEntry, deadline: Instant) -> Result<Option<bool>> {
+        let (queues, mut is_complete) = (entry.info.task_queue_infos.clone(), true);
         let mut described = self.describe_version_queues(namespace_id, &entry.version, queues, deadline);
         while let Some(queue) = described.try_next().await? {
             if !queue.pollers.is_empty() {
-                return Ok(true);
+                return Ok(Some(true));
             }
+            is_complete &= !queue.is_reassigning;
         }
-        Ok(false)
+        Ok(is_complete.then_some(false))
     }
 }
 

@@ -3,7 +3,7 @@
 //! # Contract
 //! A poll of a registered queue costs one lookup in the metadata view. The first polls of a queue wait for one change,
 //! so a version and its queue exist before its workers receive a task. A poll that a limit rejects does not reach the
-//! meta group's leader.
+//! meta group's leader. The broker learns of the poller before the change, so a new version never appears unpolled.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -13,9 +13,9 @@ use std::time::Duration;
 use bristlecone_engine::metadata::deployments;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::versioning;
-use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::deployment_change::Kind;
-use bristlecone_proto::record;
+use bristlecone_proto::node::{QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
@@ -29,6 +29,8 @@ use crate::frontend::{Frontend, Result};
 
 /// Maximum number of changes that one namespace's polls and starts have in flight on a node.
 const GATES_PER_NAMESPACE: u64 = 8;
+/// How long a broker may take to record a new version's poller. The worker then polls again.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a poll that failed to register is held, so that its worker does not retry at once.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -85,7 +87,7 @@ impl Frontend {
         }
         drop(view);
         // Box the registration. It rarely runs, but would otherwise enlarge the future of every poll.
-        let registering = self.register_queue(namespace, version, kind, name, accepted.until);
+        let registering = self.register_queue(accepted, version, kind, name);
         let outcome = Box::pin(self.unless_draining(timeout_at(accepted.until, registering))).await;
         let rejection = match outcome {
             Some(Ok(Ok(()))) => return Ok(()),
@@ -103,12 +105,12 @@ impl Frontend {
 
     async fn register_queue(
         &self,
-        namespace: &record::Namespace,
+        accepted: &AcceptedPoll,
         version: WorkerDeploymentVersion,
         kind: TaskKind,
         name: &str,
-        deadline: Instant,
     ) -> Result<()> {
+        let (namespace, deadline) = (&accepted.namespace.record, accepted.until);
         let same_change = (&version.deployment_name, &version.build_id, kind, name);
         let _turn = self.change_gates().enter(&namespace.id, same_change).await;
         if self.meta().version_has_queue(&namespace.id, &version, kind, name) {
@@ -122,6 +124,13 @@ impl Frontend {
         if let Some(rejection) = tried.err().filter(|rejection| rejection.code == code::RESOURCE_EXHAUSTED) {
             return Err(rejection);
         }
+        // A poll of a sticky queue is announced on its normal queue, which must not be taken for a sticky one.
+        let poll = Poll { queue: None, ..accepted.poll.clone() };
+        let key = QueueKey { namespace_id: namespace.id.clone(), name: name.to_owned(), kind: kind.into() };
+        self.dispatcher()
+            .announce_poll(key, poll, deadline.min(Instant::now() + ANNOUNCE_TIMEOUT))
+            .await
+            .map_err(|rejection| reply::plain(code::UNAVAILABLE, rejection.message))?;
         let replaced = change.unpolled_build_ids.first().cloned();
         self.commit_change(change, deadline).await?;
         tracing::info!(

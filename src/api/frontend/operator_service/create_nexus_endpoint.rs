@@ -44,7 +44,7 @@ pub(super) fn check(spec: &EndpointSpec, settings: &Settings) -> Result<()> {
     }
     let max = limits.endpoint_description_bytes_max;
     if spec.description.as_ref().map_or(0, Message::encoded_len) > max {
-        issues.push(format!("description size exceeds limit of {max}"));
+        issues.push(format!("description size exceeds limit of {max} (setting: limit.endpointDescriptionMaxSize)"));
     }
     if issues.is_empty() { Ok(()) } else { Err(reply::invalid_argument(issues.join(", "))) }
 }
@@ -56,7 +56,8 @@ fn name_issues(name: &str, bytes_max: usize) -> Vec<String> {
         return issues;
     }
     if name.len() > bytes_max {
-        issues.push(format!("endpoint name exceeds length limit of {bytes_max}"));
+        issues
+            .push(format!("endpoint name exceeds length limit of {bytes_max} (setting: limit.endpointNameMaxLength)"));
     }
     let is_inner = |c: char| c.is_ascii_alphanumeric() || c == '-';
     let is_well_formed = name.len() > 1
@@ -74,7 +75,9 @@ fn url_issue(url: &str, bytes_max: usize) -> Option<String> {
         return Some("empty target URL".to_owned());
     }
     if url.len() > bytes_max {
-        return Some(format!("target URL length exceeds limit of {bytes_max}"));
+        return Some(format!(
+            "target URL length exceeds limit of {bytes_max} (setting: limit.endpointExternalURLMaxLength)"
+        ));
     }
     let is_scheme = |text: &&str| {
         text.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -147,7 +150,10 @@ mod tests {
         for bad in ["a", "2pay", "-pay", "pay-", "pay_2", "pay 2", "päy", "pay\n"] {
             assert_eq!(of(bad), REGEX, "{bad:?}");
         }
-        assert_eq!(of(&"n".repeat(201)), "endpoint name exceeds length limit of 200");
+        assert_eq!(
+            of(&"n".repeat(201)),
+            "endpoint name exceeds length limit of 200 (setting: limit.endpointNameMaxLength)"
+        );
     }
 
     #[test]
@@ -164,7 +170,10 @@ mod tests {
             assert_eq!(of(external(good)), "", "{good}");
         }
         assert_eq!(of(external("")), "empty target URL");
-        assert_eq!(of(external(&"h".repeat(4097))), "target URL length exceeds limit of 4096");
+        assert_eq!(
+            of(external(&"h".repeat(4097))),
+            "target URL length exceeds limit of 4096 (setting: limit.endpointExternalURLMaxLength)"
+        );
         for (bad, scheme) in [("ftp://a", "ftp"), ("localhost:80", "localhost"), ("example.com", ""), ("a/b:c", "")] {
             let expected = format!("invalid target URL scheme: {scheme:?}, expected http or https");
             assert_eq!(of(external(bad)), expected, "{bad}");
@@ -183,7 +192,10 @@ mod tests {
 
     #[test]
     fn reports_all_issues_together() {
-        let expected = format!("{REGEX}, empty target URL, description size exceeds limit of 20000");
+        let expected = format!(
+            "{REGEX}, empty target URL, description size exceeds limit of 20000 \
+             (setting: limit.endpointDescriptionMaxSize)"
+        );
         assert_eq!(issues("-", external(""), 20_000), expected);
         assert_eq!(issues("pay", external("http://a"), 19_990), "");
     }

@@ -21,17 +21,21 @@ pub async fn handle(
         namespaces::copy(&frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?.record)?;
     let settings = frontend.settings();
     namespaces::check_deletable(&namespace.name, &settings)?;
+    let configured_delay_nanos = settings.frontend.delete_delay_ms.saturating_mul(1_000_000);
+    let is_final = namespace.deleted.is_some() && namespace.former.is_none();
     if namespace.deleted.is_none() || (namespace.former.is_some() && request.namespace_delete_delay.is_some()) {
-        let delay_default = || duration(settings.frontend.delete_delay_ms.saturating_mul(1_000_000));
-        let delay = request.namespace_delete_delay.unwrap_or_else(delay_default);
+        let delay = request.namespace_delete_delay.unwrap_or_else(|| duration(configured_delay_nanos));
         let now = record::FormerNamespace { name: namespace.name.clone(), state: namespace.state };
         let former = namespace.former.take().unwrap_or(now);
         namespace.former = (duration_nanos(Some(&delay)) > 0).then_some(former);
         namespace.set_state(NamespaceState::Deleted);
         namespace.deleted = Some(timestamp(frontend.wall()));
         namespace.delete_delay = Some(delay);
+    }
+    // A repetition is sent too, because a cluster admin takes over a tenant's deletion with it.
+    if !is_final {
         let allow_targets = settings.frontend.delete_endpoint_targets;
-        let delete = DeleteNamespace { namespace: Some(namespace.clone()), allow_targets };
+        let delete = DeleteNamespace { namespace: Some(namespace.clone()), allow_targets, configured_delay_nanos };
         frontend.metadata().call(meta_call::Kind::DeleteNamespace(delete), call.work_deadline()).await?;
     }
     let meta = frontend.meta();

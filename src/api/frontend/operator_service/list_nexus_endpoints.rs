@@ -34,7 +34,9 @@ fn page_size(asked: i32, settings: &FrontendSettings) -> Result<usize> {
     match usize::try_from(asked) {
         Err(_) => Err(reply::invalid_argument("page_size is negative")),
         Ok(0) => Ok(settings.endpoint_page_default),
-        Ok(size) if size > max => Err(reply::invalid_argument(format!("page_size exceeds limit of {max}"))),
+        Ok(size) if size > max => Err(reply::invalid_argument(format!(
+            "page_size exceeds limit of {max} (setting: limit.endpointListMaxPageSize)"
+        ))),
         Ok(size) => Ok(size),
     }
 }
@@ -48,6 +50,6 @@ mod tests {
         let of = |asked| page_size(asked, &FrontendSettings::default()).map_err(|error| error.message);
         assert_eq!((of(0), of(1), of(1_000)), (Ok(100), Ok(1), Ok(1_000)));
         assert_eq!(of(-1), Err("page_size is negative".into()));
-        assert_eq!(of(1_001), Err("page_size exceeds limit of 1000".into()));
+        assert_eq!(of(1_001), Err("page_size exceeds limit of 1000 (setting: limit.endpointListMaxPageSize)".into()));
     }
 }

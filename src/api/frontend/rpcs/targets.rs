@@ -4,7 +4,9 @@
 
 use std::any::Any;
 
+use bristlecone_base::proto_json;
 use bristlecone_base::token::Tokens;
+use bristlecone_machine::nexus::system;
 use bristlecone_machine::retention;
 use bristlecone_proto::admin::{ConfigureClusterRequest, CreateJoinTokenResponse};
 use bristlecone_proto::entity::{ActivityTaskToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken};
@@ -12,18 +14,22 @@ use bristlecone_proto::impl_message;
 use bristlecone_proto::migration::{ExportNamespaceRequest, StartMigrationRequest};
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
-use bristlecone_proto::temporal::api::enums::v1::{WorkflowIdConflictPolicy, WorkflowIdReusePolicy};
+use bristlecone_proto::temporal::api::enums::v1::{
+    ScheduleOverlapPolicy, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
+};
 use bristlecone_proto::temporal::api::nexus::v1::EndpointSpec;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Variant;
 use bristlecone_proto::temporal::api::operatorservice::v1::{
     AddSearchAttributesRequest, CreateNexusEndpointRequest, RemoveSearchAttributesRequest, UpdateNexusEndpointRequest,
 };
+use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, Schedule, SchedulePatch};
 use bristlecone_proto::temporal::api::workflowservice::v1::execute_multi_operation_request::operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    DeleteWorkerDeploymentVersionRequest, DescribeNamespaceRequest, ExecuteMultiOperationRequest,
-    RespondWorkflowTaskCompletedRequest, SignalWithStartWorkflowExecutionRequest, StartBatchOperationRequest,
-    StartWorkflowExecutionRequest, UpdateNamespaceRequest, UpdateTaskQueueConfigRequest,
+    CreateScheduleRequest, DeleteWorkerDeploymentVersionRequest, DescribeNamespaceRequest,
+    ExecuteMultiOperationRequest, PatchScheduleRequest, RespondWorkflowTaskCompletedRequest,
+    SignalWithStartWorkflowExecutionRequest, StartBatchOperationRequest, StartWorkflowExecutionRequest,
+    UpdateNamespaceRequest, UpdateScheduleRequest, UpdateTaskQueueConfigRequest,
 };
 use url::{Position, Url};
 
@@ -63,7 +69,24 @@ pub(super) fn nexus_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
 
 pub(super) fn commands<'a>(request: &'a RespondWorkflowTaskCompletedRequest, tokens: &Tokens) -> Target<'a> {
     let commands = request.commands.iter().filter_map(command_target).filter(|(name, _)| !name.is_empty()).collect();
-    Target { commands, ..workflow_task(&request.task_token, tokens) }
+    let target = Target { commands, ..workflow_task(&request.task_token, tokens) };
+    let replaced: Vec<String> = request.commands.iter().filter_map(replaced_by_command).collect();
+    target.with_ids((!replaced.is_empty()).then(|| ("targets", audit_text(&replaced))))
+}
+
+/// Returns the id of the workflow that a command would terminate if it were running.
+fn replaced_by_command(command: &Command) -> Option<String> {
+    match command.attributes.as_ref()? {
+        Attributes::StartChildWorkflowExecutionCommandAttributes(child) => {
+            replaces(WorkflowIdConflictPolicy::Unspecified, child.workflow_id_reuse_policy())
+                .then(|| child.workflow_id.clone())
+        }
+        Attributes::ScheduleNexusOperationCommandAttributes(call) if call.endpoint == system::ENDPOINT => {
+            let start = system::decode_input(call.input.as_ref(), proto_json::decode_nested).ok()?;
+            replaces(start.workflow_id_conflict_policy(), start.workflow_id_reuse_policy()).then_some(start.workflow_id)
+        }
+        _ => None,
+    }
 }
 
 pub(super) fn describe_namespace<'a>(request: &'a DescribeNamespaceRequest, _: &Tokens) -> Target<'a> {
@@ -127,10 +150,35 @@ pub(super) fn multi_operation<'a>(request: &'a ExecuteMultiOperationRequest, tok
 
 /// Has a start recorded if it would terminate a running workflow.
 fn replaced<'a>(workflow_id: &str, conflict: WorkflowIdConflictPolicy, reuse: WorkflowIdReusePolicy) -> Target<'a> {
-    #[expect(deprecated, reason = "older clients send this policy")]
-    let replaces =
-        conflict == WorkflowIdConflictPolicy::TerminateExisting || reuse == WorkflowIdReusePolicy::TerminateIfRunning;
-    if replaces { audited([("workflow_id", workflow_id.to_owned())]) } else { Target::default() }
+    if replaces(conflict, reuse) { audited([("workflow_id", workflow_id.to_owned())]) } else { Target::default() }
+}
+
+#[expect(deprecated, reason = "older clients send this reuse policy")]
+fn replaces(conflict: WorkflowIdConflictPolicy, reuse: WorkflowIdReusePolicy) -> bool {
+    conflict == WorkflowIdConflictPolicy::TerminateExisting || reuse == WorkflowIdReusePolicy::TerminateIfRunning
+}
+
+pub(super) fn created_schedule<'a>(request: &'a CreateScheduleRequest, _: &Tokens) -> Target<'a> {
+    overlapping(&request.schedule_id, request.schedule.as_ref(), request.initial_patch.as_ref())
+}
+
+pub(super) fn updated_schedule<'a>(request: &'a UpdateScheduleRequest, _: &Tokens) -> Target<'a> {
+    overlapping(&request.schedule_id, request.schedule.as_ref(), None)
+}
+
+pub(super) fn patched_schedule<'a>(request: &'a PatchScheduleRequest, _: &Tokens) -> Target<'a> {
+    overlapping(&request.schedule_id, None, request.patch.as_ref())
+}
+
+/// Has a call recorded if it tells a schedule to terminate its running workflows.
+fn overlapping<'a>(id: &str, schedule: Option<&Schedule>, patch: Option<&SchedulePatch>) -> Target<'a> {
+    let own = schedule.and_then(|it| Some(it.policies.as_ref()?.overlap_policy()));
+    let trigger = patch.and_then(|it| Some(it.trigger_immediately.as_ref()?.overlap_policy()));
+    let backfills = patch.into_iter().flat_map(|it| &it.backfill_request).map(BackfillRequest::overlap_policy);
+    match backfills.chain(own).chain(trigger).find(|policy| *policy == ScheduleOverlapPolicy::TerminateOther) {
+        Some(policy) => audited([("id", id.to_owned()), ("overlap_policy", policy.as_str_name().to_owned())]),
+        None => Target::default(),
+    }
 }
 
 pub(super) fn deployment_version<'a>(request: &'a DeleteWorkerDeploymentVersionRequest, _: &Tokens) -> Target<'a> {
@@ -162,12 +210,15 @@ pub(super) fn batch<'a>(request: &'a StartBatchOperationRequest, _: &Tokens) -> 
         Some(Operation::SignalOperation(_)) => "signal",
         Some(_) | None => "other",
     };
+    let older = executions.iter().map(|it| [&it.workflow_id, &it.run_id]);
+    let targets: Vec<_> = older.chain(target_executions.iter().map(|it| [&it.business_id, &it.run_id])).collect();
     audited([
         ("id", job_id.clone()),
         ("operation", operation.to_owned()),
         ("query", visibility_query.clone()),
-        ("executions", (executions.len() + target_executions.len()).to_string()),
+        ("executions", targets.len().to_string()),
     ])
+    .with_ids((!targets.is_empty()).then(|| ("targets", serde_json::to_string(&targets).unwrap_or_default())))
 }
 
 /// Records the new values of the settings that decide what is kept, and the names of the other fields that are set.
@@ -215,6 +266,7 @@ pub(super) fn changed_settings<'a>(request: &'a ConfigureClusterRequest, _: &Tok
     let change = request.change.clone().unwrap_or_default();
     let settings = [
         ("replication_factor", change.replication_factor.map(|factor| factor.to_string())),
+        ("force", change.force.then(|| true.to_string())),
         ("is_frozen", change.is_frozen.map(|is_frozen| is_frozen.to_string())),
         ("preferred_region", change.preferred_region),
         ("rebuild_after_seconds", change.rebuild_after.map(|time| time.seconds.to_string())),

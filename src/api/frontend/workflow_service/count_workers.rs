@@ -1,4 +1,4 @@
-//! `CountWorkers` counts the recently seen workers that match a query. The server's internal workers are not included.
+//! `CountWorkers` counts the recently seen workers that match a query.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{CountWorkersRequest, CountWorkersResponse};
 
@@ -6,7 +6,7 @@ use crate::frontend::{Call, Frontend, Result, workers};
 
 pub async fn handle(frontend: Frontend, _: Call, request: CountWorkersRequest) -> Result<CountWorkersResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let all = frontend.workers().heartbeats(&namespace.record.id).await?;
+    let all = frontend.listed_workers(&namespace.record.id, request.include_system_workers).await?;
     let matching = workers::matching(&request.query, all, frontend.wall())?;
     Ok(CountWorkersResponse { count: i64::try_from(matching.len()).unwrap_or(i64::MAX) })
 }

@@ -22,7 +22,7 @@ pub async fn handle(
         return Err(reply::invalid_argument("Workflow Rule ID is not set."));
     }
     if id.len() > settings.core.id_bytes_max {
-        return Err(reply::invalid_argument("Workflow Rule Id length exceeds limit."));
+        return Err(reply::invalid_argument("Workflow Rule Id length exceeds limit. (setting: limit.maxIDLength)"));
     }
     let rule = WorkflowRule {
         create_time: None,

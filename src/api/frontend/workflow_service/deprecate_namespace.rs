@@ -12,9 +12,8 @@ pub async fn handle(
     request: DeprecateNamespaceRequest,
 ) -> Result<DeprecateNamespaceResponse> {
     let mut namespace = namespaces::copy(&frontend.namespace(&request.namespace)?.record)?;
-    if namespace.state() != NamespaceState::Deprecated {
-        namespace.set_state(NamespaceState::Deprecated);
-        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
-    }
+    // A repetition is sent too, because a cluster admin takes over a tenant's deprecation with it.
+    namespace.set_state(NamespaceState::Deprecated);
+    frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
     Ok(DeprecateNamespaceResponse {})
 }

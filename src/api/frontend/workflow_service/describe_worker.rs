@@ -8,10 +8,13 @@ use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(frontend: Frontend, _: Call, request: DescribeWorkerRequest) -> Result<DescribeWorkerResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let workers = frontend.workers().heartbeats(&namespace.record.id).await?;
+    let workers = frontend.workers().list(&namespace.record.id).await?;
     let key = request.worker_instance_key;
-    match workers.into_iter().find(|worker| worker.worker_instance_key == key) {
+    match workers.heartbeats.into_iter().find(|worker| worker.worker_instance_key == key) {
         Some(worker) => Ok(DescribeWorkerResponse { worker_info: Some(WorkerInfo { worker_heartbeat: Some(worker) }) }),
+        None if workers.is_incomplete => Err(reply::not_found(format!(
+            "Worker {key} not found. A node has just restarted or failed, so it may reappear with its next heartbeat"
+        ))),
         None => Err(reply::not_found(format!("Worker {key} not found"))),
     }
 }

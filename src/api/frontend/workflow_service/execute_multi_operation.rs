@@ -19,8 +19,7 @@ pub async fn handle(
     call: Call,
     request: ExecuteMultiOperationRequest,
 ) -> Result<ExecuteMultiOperationResponse> {
-    let namespace = frontend.namespace(&request.namespace)?;
-    frontend.check_load()?;
+    let namespace = frontend.namespace_for_start(&request.namespace)?;
     let Some((mut start, update)) = start_and_update(request.operations) else {
         return Err(reply::invalid_argument("Operations have to be exactly [Start, Update]."));
     };

@@ -19,7 +19,7 @@ pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) ->
         let token = opened.filter(|token| token.namespace_id == namespace.record.id);
         Some(token.ok_or_else(|| reply::invalid_argument("invalid next_page_token"))?.after)
     };
-    let all = frontend.workers().heartbeats(&namespace.record.id).await?;
+    let all = frontend.listed_workers(&namespace.record.id, request.include_system_workers).await?;
     let mut matching = workers::matching(&request.query, all, frontend.wall())?;
     matching.sort_by(|a, b| a.worker_instance_key.cmp(&b.worker_instance_key));
     if let Some(after) = after {

@@ -28,6 +28,7 @@ pub async fn handle(
         activity: Some(pause_activity_request::Activity::Id(request.activity_id)),
         identity: request.identity,
         reason: request.reason,
+        request_id: request.request_id,
         ..PauseActivityRequest::default()
     };
     frontend.router().call(&entity, translated, call.work_deadline()).await?;

@@ -2,12 +2,14 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::validate;
+use bristlecone_proto::entity::Reset;
 use bristlecone_proto::temporal::api::enums::v1::ResetReapplyType;
 use bristlecone_proto::temporal::api::workflow::v1::post_reset_operation::Variant;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
 
+use crate::auth::Roles;
 use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
 pub async fn handle(
@@ -35,7 +37,11 @@ pub async fn handle(
         let requested = update.workflow_execution_options.as_ref()?.versioning_override.as_ref();
         frontend.version_to_reactivate(&namespace.record, requested)
     });
-    let response = frontend.workflows().reset_workflow(&entity, request, limits, call.work_deadline()).await?;
+    let is_cluster_writer = call.claims.as_ref().is_some_and(|it| it.system.with_included().contains(Roles::WRITE));
+    let may_cross_namespaces = is_cluster_writer || !frontend.guard().is_enforcing();
+    let settings = frontend.settings_of(&request.namespace);
+    let reset = Reset { request: Some(request), may_cross_namespaces, ..Reset::default() };
+    let response = frontend.workflows().reset_workflow(&entity, reset, settings, call.work_deadline()).await?;
     frontend.reactivate(&namespace.record, pinned_to).await;
     Ok(response)
 }

@@ -14,7 +14,7 @@ pub async fn handle(
     mut request: StartActivityExecutionRequest,
 ) -> Result<StartActivityExecutionResponse> {
     let entity = frontend.activity_entity(&request.namespace, &request.activity_id)?;
-    frontend.check_load()?;
+    frontend.check_accepts_starts(&request.namespace)?;
     let start = frontend.admit_start(&request.namespace, &call).await?;
     frontend.fill_id(&mut request.request_id);
     let (namespace, activity_id) = (request.namespace.clone(), request.activity_id.clone());

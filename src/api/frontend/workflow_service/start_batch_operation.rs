@@ -33,9 +33,12 @@ pub async fn handle(
     check_time_skipping(&frontend, &request)?;
     let max = settings.frontend.batch_executions_max;
     if request.executions.len() > max {
-        return Err(invalid_argument(format!("a batch can list at most {max} executions; use a query instead")));
+        return Err(invalid_argument(format!(
+            "a batch can list at most {max} executions; use a query instead \
+             (setting: frontend.MaxExecutionCountBatchOperationPerNamespace)"
+        )));
     }
-    check_query(&request.visibility_query)?;
+    check_query(batch::plan::of(&request)?.as_ref().map_or(&request.visibility_query, |plan| &plan.query))?;
     check::workflow_id(&request.job_id, limits)?;
     let open = frontend.count_by_query(&call, &request.namespace, batch::workflow::OPEN_JOBS).await?.count;
     if open >= limits.batch_jobs_max {

@@ -13,7 +13,7 @@ pub async fn handle(
     mut request: StartNexusOperationExecutionRequest,
 ) -> Result<StartNexusOperationExecutionResponse> {
     let entity = frontend.operation_entity(&request.namespace, &request.operation_id)?;
-    frontend.check_load()?;
+    frontend.check_accepts_starts(&request.namespace)?;
     let start = frontend.admit_start(&request.namespace, &call).await?;
     frontend.fill_id(&mut request.request_id);
     Start::finish(start, frontend.router().call(&entity, request, call.work_deadline()).await)

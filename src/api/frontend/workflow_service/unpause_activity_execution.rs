@@ -2,7 +2,7 @@
 
 use bristlecone_machine::validate::activity_command::ActivityCommand;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    UnpauseActivityExecutionRequest, UnpauseActivityExecutionResponse, UnpauseActivityRequest, unpause_activity_request,
+    UnpauseActivityExecutionRequest, UnpauseActivityExecutionResponse,
 };
 
 use crate::frontend::activities::CommandTarget;
@@ -25,18 +25,7 @@ pub async fn handle(
         ..
     } = &request;
     let command = ActivityCommand { activity_id, run_id, request_id, identity, reason, jitter: request.jitter };
-    let CommandTarget { entity, execution } = frontend.command_target(namespace, workflow_id, command)?;
-    if execution.is_none() {
-        frontend.router().call(&entity, request, call.work_deadline()).await?;
-        return Ok(UnpauseActivityExecutionResponse {});
-    }
-    let translated = UnpauseActivityRequest {
-        execution,
-        activity: Some(unpause_activity_request::Activity::Id(request.activity_id)),
-        identity: request.identity,
-        jitter: request.jitter,
-        ..UnpauseActivityRequest::default()
-    };
-    frontend.router().call(&entity, translated, call.work_deadline()).await?;
+    let CommandTarget { entity, .. } = frontend.command_target(namespace, workflow_id, command)?;
+    frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(UnpauseActivityExecutionResponse {})
 }

@@ -2,8 +2,7 @@
 
 use bristlecone_machine::validate::activity_command::{ActivityCommand, check_options};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    UpdateActivityExecutionOptionsRequest, UpdateActivityExecutionOptionsResponse, UpdateActivityOptionsRequest,
-    update_activity_options_request,
+    UpdateActivityExecutionOptionsRequest, UpdateActivityExecutionOptionsResponse,
 };
 
 use crate::frontend::activities::CommandTarget;
@@ -19,22 +18,9 @@ pub async fn handle(
         namespace, workflow_id, activity_id, run_id, request_id, identity, ..
     } = &request;
     let command = ActivityCommand { activity_id, run_id, request_id, identity, reason: "", jitter: None };
-    let CommandTarget { entity, execution } = frontend.command_target(namespace, workflow_id, command)?;
+    let CommandTarget { entity, .. } = frontend.command_target(namespace, workflow_id, command)?;
     let settings = frontend.settings_of(namespace);
     check_options(&mut request, &settings.core)?;
-    if execution.is_none() {
-        let response = frontend.router().call(&entity, request, call.work_deadline()).await?;
-        return Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options });
-    }
-    let translated = UpdateActivityOptionsRequest {
-        execution,
-        activity: Some(update_activity_options_request::Activity::Id(request.activity_id)),
-        identity: request.identity,
-        activity_options: request.activity_options,
-        update_mask: request.update_mask,
-        restore_original: request.restore_original,
-        ..UpdateActivityOptionsRequest::default()
-    };
-    let response = frontend.router().call(&entity, translated, call.work_deadline()).await?;
+    let response = frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options })
 }

@@ -104,7 +104,8 @@ fn update_config(namespace: &mut record::Namespace, config: NamespaceConfig, fro
         }));
         let max = settings.frontend.bad_binaries_max;
         if namespace.bad_binaries.len() > max {
-            let message = format!("Total resetBinaries cannot exceed the max limit: {max}");
+            let message =
+                format!("Total resetBinaries cannot exceed the max limit: {max} (setting: frontend.maxBadBinaries)");
             return Err(reply::invalid_argument(message));
         }
     }

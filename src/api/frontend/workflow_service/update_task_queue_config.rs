@@ -89,12 +89,17 @@ fn check_request(request: &UpdateTaskQueueConfigRequest, id_bytes_max: usize, ov
     }
     rate_limit(fairness, "UpdateFairnessKeyRateLimitDefault")?;
     if request.identity.len() > id_bytes_max {
-        return invalid(format!("Identity field too long (max {id_bytes_max} characters)."));
+        return invalid(format!(
+            "Identity field too long (max {id_bytes_max} characters). (setting: limit.maxIDLength)"
+        ));
     }
     let (set, unset) = (&request.set_fairness_weight_overrides, &request.unset_fairness_weight_overrides);
     let total = set.len() + unset.len();
     if total > overrides_max {
-        return invalid(format!("too many fairness weight overrides in request: got {total}, maximum {overrides_max}"));
+        return invalid(format!(
+            "too many fairness weight overrides in request: got {total}, maximum {overrides_max} \
+             (setting: matching.maxFairnessKeyWeightOverrides)"
+        ));
     }
     for (key, weight) in set {
         fairness_key(key)?;

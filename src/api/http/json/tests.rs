@@ -110,7 +110,7 @@ fn invalid_bodies_are_rejected_with_a_reason() {
 fn small_bodies_cannot_take_much_memory_or_stack() {
     let many = format!("[{}0]", "0,".repeat(1_000));
     let error = decode(&descriptor::<Payloads>(), many.as_bytes(), true, 10_000).expect_err("too many");
-    assert_eq!(error, "the payloads of the request are too large");
+    assert_eq!(error, "the payloads of the request are too large (setting: limit.blobSize.error)");
     let causes = format!(r#"{{"failure":{}{{}}{}}}"#, r#"{"cause":"#.repeat(200), "}".repeat(200));
     assert_eq!(read::<RespondActivityTaskFailedRequest>(&causes), Err("the request is nested too deeply".into()));
     let deep: Payload = read(&format!("{}{}", "[".repeat(10_000), "]".repeat(10_000))).expect("only text");

@@ -28,6 +28,9 @@ pub(super) const METRICS: &[Metric] = &[
     counter("retention_runs_expired", "Runs that were found past their retention, to be archived or purged.")
         .by(NAMESPACE)
         .on_first_use(),
+    gauge("retention_grace_seconds", "Time left until a shortened retention deletes runs. Absent if none is pending.")
+        .by(NAMESPACE)
+        .on_first_use(),
     counter("archival_runs", "Runs that were archived.").by(NAMESPACE),
     counter("archival_bytes", "Bytes that were uploaded to archives.").by(NAMESPACE),
     counter("archival_histories_lost", "Archived histories that were missing or unreadable when their runs expired.")

@@ -41,6 +41,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("concurrency_limit_reached", "1 while the queue has no free permit.").by(LIMIT),
     gauge("concurrency_limit_keys_reached", "Keys that have no free permit.").by(LIMIT),
     gauge("concurrency_limit_uncounted_shards", "Shards whose counts the broker is waiting for.").by(LIMIT),
+    counter("concurrency_limit_recalls", "Reads of waiting tasks from disk, because their fairness key has got room."),
     counter("concurrency_limit_recounts", "Recounts after a failover, a lost message or a refused claim."),
     counter("concurrency_limit_claims_refused", "Starts that a shard refused because the broker was out of date."),
     gauge("workflow_limit_max", "The limit on running workflows, or 0 if only keys are limited.").by(WORKFLOWS),

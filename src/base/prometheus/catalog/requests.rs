@@ -70,6 +70,10 @@ pub(super) const METRICS: &[Metric] = &[
     counter("visibility_queries_rejected", "Searches whose query was not accepted.")
         .by(&["reason"])
         .zeroed(&[&["invalid", "too_large"]]),
+    counter(
+        "batch_executions_skipped",
+        "Executions that a batch job left alone, because they had changed by their turn.",
+    ),
     counter("http_service_requests", "Calls of the JSON API.").by(&["operation"]),
     counter("http_requests_blocked", "HTTP requests that failed the check of their host, origin or headers.")
         .by(&["reason"])

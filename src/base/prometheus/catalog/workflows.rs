@@ -80,6 +80,7 @@ pub(super) const METRICS: &[Metric] = &[
         "Seconds from when a run was due, even in a backfill, until its start.",
     )
     .by(NAMESPACE),
+    counter("schedule_idle_removals", "Schedules that were removed because they were idle.").by(NAMESPACE),
     counter("schedule_action_errors", "Scheduled runs that failed to start.").by(NAMESPACE),
     counter("schedule_missed_catchup_window", "Scheduled runs that were skipped for being too late.").by(NAMESPACE),
     counter("schedule_overlap_skipped", "Scheduled runs that were skipped for overlapping another.").by(NAMESPACE),

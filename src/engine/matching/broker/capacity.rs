@@ -163,6 +163,11 @@ impl Brokers {
         self.remove(key);
     }
 
+    /// Returns when a queue of the namespace was last removed for lack of memory, together with its pollers.
+    pub fn displaced_at(&self, namespace_id: &str) -> Option<Instant> {
+        self.capacity.namespaces.get(namespace_id)?.displaced_at
+    }
+
     fn has_capacity(&self, namespace_id: &str) -> bool {
         let (capacity, queues) = (&self.capacity, self.capacity.queues_of(namespace_id));
         queues < capacity.namespace_reserve

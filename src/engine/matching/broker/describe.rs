@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_machine::versioning::RAMPING_KEY;
+use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{OfferedTask, QueueDescription, QueueKey, VersionFilter};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
@@ -33,6 +34,13 @@ impl Brokers {
     #[cfg(test)]
     pub fn describe(&self, key: &QueueKey, now: Instant, wall: UnixNanos) -> QueueDescription {
         self.describe_version(key, None, now, wall)
+    }
+
+    /// Lists the worker of a poll that has yet to arrive as a poller. Call [`Brokers::make_room_for_poll`] first.
+    pub fn announce_poll(&self, key: &QueueKey, poll: &Poll, now: Instant, wall: UnixNanos) {
+        if let Some(mut queue) = self.lock(key) {
+            queue.note_poll(poll, true, now, wall);
+        }
     }
 
     /// Describes the version of a queue that `filter` selects, or all of them together. An unknown queue is
@@ -72,6 +80,11 @@ impl Brokers {
 }
 
 impl Backlog {
+    pub(super) fn empty(reported_at: Instant) -> Self {
+        let levels = BTreeMap::new();
+        Self { levels, reported_at, is_by_target: false, slots: 0..0, is_crowded: false, has_spilled_flows: false }
+    }
+
     /// Subtracts a claimed task of `level`, unless it still waits or its shard reports that it is gone.
     pub(super) fn subtract(&mut self, task: &OfferedTask, level: &LevelKey, outcome: Outcome) {
         let backlog = match (self.is_by_target, outcome) {
@@ -107,6 +120,7 @@ impl Queue {
             stats_by_priority: by_priority,
             rate: Some(rate as f32),
             rate_source: source.into(),
+            is_reassigning: false,
             polled_recently: match filter {
                 Some(filter) => self.pools.get(&filter.version).is_some_and(|pool| pool.is_polled(now)),
                 None => self.polled && now.duration_since(self.last_poll) < RECENT_POLL_WINDOW,

@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bristlecone_machine::start_queue::key_max;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{CountPermits, LimitStatus, PermitReport, QueueKey, Throttle};
-use bristlecone_proto::record::Ballot;
+use bristlecone_proto::record::{Ballot, ConcurrencyLimit};
 use bristlecone_storage::runtime::UnixNanos;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -85,6 +86,10 @@ impl Brokers {
             }
             let kept = known.and_then(|mut limiter| limiter.update(limit, groups).then_some(limiter));
             let mut limiter = kept.unwrap_or_else(|| Limiter::new(Arc::clone(limit), ballot, groups, now));
+            if limiter.expire_spill_requests(now) {
+                changed.push(queue.key());
+            }
+            self.recall_flows(&queue.key(), &mut limiter, now);
             work.requests.extend(limiter.take_request(&queue, now));
             work.request_at = work.request_at.into_iter().chain(limiter.next_request()).min();
             self.limiters.by_queue.insert(queue, Mutex::new(limiter));
@@ -98,12 +103,18 @@ impl Brokers {
     pub fn on_permit_report(&self, mut report: PermitReport, now: Instant) -> (Vec<Match>, bool) {
         let key = report.queue.take().unwrap_or_default();
         // A key is counted for its shard and for the queue.
-        self.share.lock().grow(2 * report.running.len() * COUNT_BYTES);
+        self.share.lock().grow((2 * report.running.len() + report.spilled.len()) * COUNT_BYTES);
+        // The queue stays locked until the limiter knows of the dropped tasks, or later ones could overtake them.
+        let mut queue = self.lock(&key);
+        if let Some(queue) = &mut queue {
+            queue.drop_spilled(&report);
+        }
         let Some(mut limiter) = self.limiters.lock(&key) else { return (Vec::new(), false) };
         let before = limiter.next_request();
         limiter.on_report(report, now);
+        self.recall_flows(&key, &mut limiter, now);
         let has_new_request = limiter.next_request().is_some_and(|at| before != Some(at));
-        drop(limiter);
+        drop((limiter, queue));
         (self.matches(&key, now), has_new_request)
     }
 
@@ -118,6 +129,7 @@ impl Brokers {
                 limiter.recount(matched.group_id);
             }
         }
+        self.recall_flows(&matched.queue, &mut limiter, Instant::now());
         !limiter.trusts(matched.group_id)
     }
 
@@ -143,14 +155,17 @@ impl Brokers {
             status.set_throttle(Throttle::Counting);
             return status;
         };
-        let mut waiting: BTreeMap<&str, usize> = limiter.keys().map(|name| (name, 0)).collect();
-        let pools = queue.iter().flat_map(|queue| queue.pools.values());
-        for (name, tasks) in pools.flat_map(|pool| pool.tasks.keys()) {
-            *waiting.entry(name).or_default() += tasks;
-        }
         status.running = limiter.used().into();
         status.set_throttle(limiter.queue_throttle());
         status.uncounted_shards = limiter.uncounted_shards();
+        let pools = queue.iter().flat_map(|queue| queue.pools.values());
+        let spilled = limiter.spilled().tasks().map(|(name, _, tasks)| (name, tasks as usize));
+        let tasks = pools.flat_map(|pool| pool.tasks.keys()).chain(spilled);
+        if named.is_empty() && more == 0 && limiter.limit().key_default_max != Some(0) {
+            return LimitStatus { keys_at_limit: keys_at_limit(limiter.limit(), limiter.running()), ..status };
+        }
+        let mut waiting: BTreeMap<&str, usize> = limiter.keys().map(|name| (name, 0)).collect();
+        tasks.for_each(|(name, tasks)| *waiting.entry(name).or_default() += tasks);
         status.keys_at_limit = waiting.keys().filter(|name| !limiter.has_room_for(name)).count() as u64;
         let describe = |name: &str| limiter.describe_key(name, waiting.get(name).copied().unwrap_or(0));
         status.keys = named.iter().map(|name| describe(name)).collect();
@@ -162,6 +177,13 @@ impl Brokers {
         }
         status
     }
+}
+
+/// Counts the keys at their limit, given the permits of each key that has any. The gauges need this every second, so
+/// it does not collect the keys. It misses those without permits if the default limit is 0.
+pub(super) fn keys_at_limit<'a>(limit: &ConcurrencyLimit, running: impl Iterator<Item = (&'a str, u32)>) -> u64 {
+    let reached = running.filter(|(key, count)| key_max(limit, key).is_some_and(|max| (1..=*count).contains(&max)));
+    (reached.count() + limit.key_max.values().filter(|max| **max == 0).count()) as u64
 }
 
 #[cfg(test)]

@@ -9,10 +9,8 @@ use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::Instant;
 
 use super::{Brokers, IDLE_RETENTION, REGISTRATION_TIME};
+use crate::matching::workers::PRESENCE_TIME;
 use crate::matching::{Listing, sum_of_loads};
-
-/// A worker counts as a poller for this long after a poll. A poll lasts up to a minute.
-const PRESENCE_TIME: Duration = Duration::from_secs(90);
 
 impl Brokers {
     /// Adds the pollers of the queues that workers share.

@@ -9,6 +9,7 @@
 //! Shards confirm all their offers, so queues that do not fit would otherwise evict each other all the time.
 //!
 //! The limiter of a concurrency limit is never evicted. It counts toward its queue, so its own namespace makes room.
+//! Limiters displace at most half of the account, because their queues could not be served otherwise.
 //!
 //! Waiting polls are not counted here, because they are charged on the node that their worker called.
 
@@ -111,7 +112,9 @@ impl Brokers {
     /// Measures all queues, and evicts any excess over the limit.
     pub(super) fn trim(&mut self, now: Instant) {
         let (mut bytes, mut evictions) = (self.bytes(), 0);
-        if let Some(excess) = self.share.get_mut().excess(bytes) {
+        let share = self.share.get_mut();
+        let exempt = self.limiters.bytes().saturating_sub(share.limit() / 2);
+        if let Some(excess) = share.excess(bytes - exempt) {
             let entries = self.queues.iter_mut().map(|(key, queue)| {
                 let queue = queue.get_mut();
                 let bytes = queue.weight.unwrap_or_default() + self.limiters.bytes_of(key);

@@ -52,9 +52,10 @@ impl Queue {
         self.pools.values().any(|pool| !pool.polls.is_empty())
     }
 
-    /// Returns whether a task of any version is waiting.
+    /// Returns whether a task of any version is waiting, here or in a spilled flow.
     pub(super) fn has_tasks(&self) -> bool {
         self.pools.values().any(|pool| !pool.tasks.is_empty())
+            || self.backlogs.values().any(|backlog| backlog.has_spilled_flows)
     }
 
     /// Returns the version to match next, apart from the `excluded` ones. Of those with both a task and a poll, it is

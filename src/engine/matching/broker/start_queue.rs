@@ -13,9 +13,10 @@ use bristlecone_proto::node::{DescribeLimits, KeyStatus, LimitStatus, QueueKey, 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::limits::keys_at_limit;
 use super::{Brokers, Match, Offered, Queue};
 use crate::matching::RUNNING_MAX;
-use crate::matching::fair::Next;
+use crate::matching::fair::{Next, min_admitted};
 use crate::matching::holders::class_of_ticket;
 use crate::matching::limiter::Limiter;
 
@@ -69,8 +70,9 @@ impl Queue {
             if limiter.is_some_and(|it| !it.is_covered() || it.holders().is_full(it.limit(), lane)) {
                 return None;
             }
-            let heads = pool.tasks.heads().filter(|(key, _)| allows(limiter, lane, key));
-            Some((heads.map(|(_, order)| order).min()?, version))
+            let (_, order) =
+                min_admitted(pool.tasks.heads(), |a, b| a.1.cmp(b.1), |(key, _)| allows(limiter, lane, key))?;
+            Some((order, version))
         });
         first.min().map(|(_, version)| version.clone())
     }
@@ -100,12 +102,19 @@ impl Brokers {
             status.set_throttle(if is_full { Throttle::Queue } else { Throttle::None });
         }
         (status.running, status.uncounted_shards) = (running.into(), limiter.uncounted_shards());
+        if request.keys_max == 0 && request.fairness_keys.is_empty() && limit.key_default_max != Some(0) {
+            return LimitStatus { keys_at_limit: keys_at_limit(limit, holders.running(workflow_type)), ..status };
+        }
 
-        let names = holders.keys(workflow_type).chain(limit.key_max.keys().map(String::as_str));
+        let names =
+            holders.running(workflow_type).map(|(name, _)| name).chain(limit.key_max.keys().map(String::as_str));
         let mut waiting: BTreeMap<&str, u64> = names.map(|name| (name, 0)).collect();
         let pools = queue.iter().flat_map(|queue| &queue.pools).filter(|(version, _)| includes(version));
         for (name, runs) in pools.flat_map(|(_, pool)| pool.tasks.keys()) {
             *waiting.entry(name).or_default() += runs as u64;
+        }
+        for (name, _, runs) in limiter.spilled().tasks().filter(|(_, version, _)| includes(version)) {
+            *waiting.entry(name).or_default() += u64::from(runs);
         }
         let describe = |name: &str| {
             let own = holders.describe_key(workflow_type, limit, name);
@@ -123,5 +132,7 @@ impl Brokers {
 }
 
 fn allows(limiter: Option<&Limiter>, lane: Lane<'_>, key: &str) -> bool {
-    limiter.is_none_or(|limiter| limiter.holders().allows(limiter.limit(), lane, key))
+    limiter.is_none_or(|limiter| {
+        limiter.holders().allows(limiter.limit(), lane, key) && !limiter.spilled().awaits_recall(key)
+    })
 }

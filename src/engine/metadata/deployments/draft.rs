@@ -64,7 +64,9 @@ impl<'a> Draft<'a> {
         let (change, now, max) = (self.change, self.now, self.limits.deployments_max);
         let count = self.view.deployments(&change.namespace_id).map_or(0, |all| all.iter().len());
         if self.deployment.is_none() && count as u64 >= max {
-            return Err(errors::limit_reached(format!("reached maximum deployments in namespace ({max})")));
+            return Err(errors::limit_reached(format!(
+                "reached maximum deployments in namespace ({max}) (setting: matching.maxDeployments)"
+            )));
         }
         Ok(self.deployment.get_or_insert_with(|| record::Deployment {
             name: change.deployment_name.clone(),
@@ -154,7 +156,8 @@ impl<'a> Draft<'a> {
         if added <= freed {
             return Ok(());
         }
-        let of_namespace = self.view.deployments(&self.change.namespace_id).map_or(0, NamespaceDeployments::bytes);
+        let own = self.view.namesakes(&self.change.namespace_id).filter_map(|id| self.view.deployments(id));
+        let of_namespace: usize = own.map(NamespaceDeployments::bytes).sum();
         let of_cluster: usize = self.view.all_deployments().map(|(_, all)| all.bytes()).sum();
         let totals = [("namespace", of_namespace, NAMESPACE_BYTES_MAX), ("cluster", of_cluster, CLUSTER_BYTES_MAX)];
         match totals.into_iter().find(|(_, bytes, max)| bytes + (added - freed) > *max) {

@@ -51,7 +51,8 @@ pub(super) fn register_queue(draft: &mut Draft<'_>, queue: &VersionTaskQueueInfo
     // One more than the limit is admitted, so that a deployment at the same limit can replace its oldest version.
     if draft.view.queue_versions(&change.namespace_id, kind, &queue.name).len() as u64 > limits.versions_per_queue_max {
         return Err(errors::limit_reached(format!(
-            "exceeding maximum number of Deployment Versions in this task queue (limit = {})",
+            "exceeding maximum number of Deployment Versions in this task queue (limit = {}) \
+             (setting: matching.maxVersionsInTaskQueue)",
             limits.versions_per_queue_max
         )));
     }
@@ -65,7 +66,8 @@ pub(super) fn register_queue(draft: &mut Draft<'_>, queue: &VersionTaskQueueInfo
     let is_new_name = queues.iter().all(|known| known.name != queue.name);
     if is_new_name && queues.chunk_by(|a, b| a.name == b.name).count() as u64 >= limits.queues_per_version_max {
         return Err(errors::limit_reached(format!(
-            "cannot add task queue {} since maximum number of task queues ({}) have been registered in deployment",
+            "cannot add task queue {} since maximum number of task queues ({}) have been registered in deployment \
+             (setting: matching.maxTaskQueuesInDeploymentVersion)",
             queue.name, limits.queues_per_version_max
         )));
     }
@@ -104,7 +106,8 @@ pub(super) fn add(draft: &mut Draft<'_>, status: Status) -> Result<(), Rejection
         let is_unused = |build_id: &&String| draft.stored_version(build_id).is_some_and(VersionEntry::is_unused);
         let Some(replaced) = change.unpolled_build_ids.iter().find(is_unused) else {
             return Err(errors::limit_reached(format!(
-                "cannot add version {} since maximum number of versions ({max}) have been registered in the deployment",
+                "cannot add version {} since maximum number of versions ({max}) have been registered in the deployment \
+                 (setting: matching.maxVersionsInDeployment)",
                 versioning::legacy_string(Some(&version))
             )));
         };

@@ -146,9 +146,12 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns whether a shard's split, if it has one, allows a move. The split may overtake the move, and the child
-    /// then keeps the old voters for a while. So the move must add a voter, and drop none that is running.
-    fn split_allows(&self, shard: &Shard, Move { source, target }: Move) -> bool {
-        shard.current_split.is_none() || (target != 0 && !self.is_live(source))
+    /// then keeps the old voters for a while. So only a move that cannot wait is allowed.
+    fn split_allows(&self, shard: &Shard, actual: &ObservedShard, Move { source, target }: Move) -> bool {
+        let restores_redundancy = target != 0 && (!self.works(source, actual) || self.is_full(source));
+        // The node may be removed before the child has opened, so the old voters need a quorum without it.
+        let lets_leave = self.view.state_of(source) == State::Leaving && shard.replicas.len() >= 3;
+        shard.current_split.is_none() || restores_redundancy || lets_leave
     }
 
     /// Returns a shard's slots relative to the widest shard's, rounded to a power of two. Shards that differ only by
@@ -163,7 +166,8 @@ impl<'a> Plan<'a> {
         let replicas = actual.voters.iter().copied().collect();
         let mut shard = Shard { replicas, current_move: None, ..stored.clone() };
         if let Some(remaining) = remaining_move(self.view, stored, &actual.voters) {
-            let allowed = |current: Move| self.split_allows(stored, current).then_some(current).ok_or("obsolete");
+            let allowed =
+                |current: Move| self.split_allows(stored, actual, current).then_some(current).ok_or("obsolete");
             let continued = self.continued(&shard, actual, remaining).and_then(allowed);
             match continued {
                 Ok(current) => shard.current_move = Some(current),
@@ -224,7 +228,7 @@ impl<'a> Plan<'a> {
             let Some(actual) = self.actual(shard) else { continue };
             let Some((chosen, reason)) = choose(self, shard, actual) else { continue };
             let busiest = self.load(actual.leader).sending.max(self.load(chosen.target).receiving);
-            if self.split_allows(shard, chosen) && (chosen.target == 0 || busiest < MOVES_PER_NODE_MAX) {
+            if self.split_allows(shard, actual, chosen) && (chosen.target == 0 || busiest < MOVES_PER_NODE_MAX) {
                 let weight = self.weight(shard);
                 for node in &shard.replicas {
                     self.loads.entry(*node).or_default().weight -= weight;

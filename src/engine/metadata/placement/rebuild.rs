@@ -6,9 +6,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bristlecone_proto::node::SaveSilences;
+use bristlecone_proto::record::Cluster;
+use bristlecone_storage::state::BatchBuilder;
+use bristlecone_storage::state::keys::{Key, META_SLOT};
+
 use super::Observed;
 use super::settings::rebuild_after;
 use crate::metadata::{MetaView, locality};
+use crate::put_row::PutRow;
+
+/// A silence is saved in about this many steps of the delay. A change of the metadata leader loses less than one.
+const SAVED_STEPS: u64 = 10;
 
 /// Returns the members whose replicas should be rebuilt.
 pub fn lost(view: &MetaView, observed: &Observed) -> BTreeSet<u64> {
@@ -41,4 +50,18 @@ pub fn outage(view: &MetaView, observed: &Observed) -> Option<String> {
     let rebuilt = observed.silent.keys().filter(|node| view.keeps_replicas(**node) && is_empty(**node)).count();
     let (nodes, silent) = (nodes - rebuilt, silent - rebuilt);
     (silent * 3 > nodes).then(|| format!("{silent} of {nodes} nodes are silent, which is more than a third"))
+}
+
+/// Returns the change that saves the progress of the rebuild delays, or `None` if the metadata is recent enough.
+pub fn silences_to_save(view: &MetaView, observed: &Observed) -> Option<SaveSilences> {
+    let delay = rebuild_after(&view.cluster).as_secs();
+    let step = (delay / SAVED_STEPS).max(1);
+    let rounded = observed.silent.iter().map(|(node, time)| (*node, (time.as_secs() / step * step).min(delay)));
+    let silent_seconds: BTreeMap<u64, u64> = rounded.filter(|(_, seconds)| *seconds > 0).collect();
+    (silent_seconds != view.cluster.silent_seconds).then_some(SaveSilences { silent_seconds })
+}
+
+/// Replaces the saved silences. This is idempotent.
+pub(in crate::metadata) fn save_silences(view: &MetaView, rows: &mut BatchBuilder, save: SaveSilences) {
+    rows.put_row(META_SLOT, &Key::Cluster, &Cluster { silent_seconds: save.silent_seconds, ..view.cluster.clone() });
 }

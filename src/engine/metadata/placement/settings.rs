@@ -52,6 +52,12 @@ pub(in crate::metadata) fn configure(
         if ![1, 3, 5].contains(&factor) {
             return Err(reply::invalid_argument(format!("the replication factor must be 1, 3 or 5, not {factor}")));
         }
+        if factor == 1 && !change.force {
+            return Err(reply::failed_precondition(
+                "a replication factor of 1 deletes all replicas of each shard but one, so the loss of one disk loses \
+                 workflows. Nothing was changed; pass --force if this is intended",
+            ));
+        }
         let nodes = staying().count();
         if factor > cluster.replication_factor && nodes < factor as usize {
             return Err(reply::failed_precondition(format!(

@@ -88,6 +88,11 @@ impl ChunkSize {
 }
 
 impl Chunk {
+    /// Returns the encoded size of the events, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.total.bytes
+    }
+
     /// Converts the only chunk of a reset to the histories of its input.
     pub fn into_histories(self, base_run_id: &str) -> Vec<RunHistory> {
         let mut copied = Some(self.copied);

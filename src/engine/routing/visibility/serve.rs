@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use super::{VisibilityClient, shard_span};
-use crate::metadata::slots;
+use crate::metadata::{MetaView, slots};
 use crate::routing::Result;
 use crate::routing::errors::unavailable;
 use crate::routing::fan_out::owned_slots;
@@ -111,9 +111,10 @@ impl VisibilityClient {
         loop {
             let (began, slots_before) = (Instant::now(), state.as_ref().map(|search| search.rest().len()));
             let (slice, query, reserved) = (slice(is_slow, &cancel), Arc::clone(&list), Arc::clone(&reservation));
+            let meta = self.router.meta();
             // A slice may outlive its caller for a moment, so it holds the permit and the memory itself.
             let work = self.store.read(move |store| {
-                let outcome = run_slice(&*store.view(), group_id, &query, state, &slice);
+                let outcome = run_slice(&*store.view(), group_id, &query, meta, state, &slice);
                 (outcome, permit, reserved)
             });
             let outcome;
@@ -212,6 +213,7 @@ fn run_slice(
     view: &dyn Read,
     group_id: u64,
     list: &VisibilityQuery,
+    meta: Arc<MetaView>,
     state: Option<Box<ShardSearch>>,
     slice: &Slice,
 ) -> std::result::Result<Outcome, SearchError> {
@@ -221,7 +223,10 @@ fn run_slice(
         (None, Some(owned)) => {
             // Thousands of searches may be queued, and a parsed filter takes many times more memory than its text.
             let Ok(filter) = Filter::from_text(&list.query) else { return Ok(Outcome::InvalidQuery) };
-            Box::new(ShardSearch::new(filter, VisibilityQuery { query: String::new(), ..list.clone() }, owned))
+            Box::new(
+                ShardSearch::new(filter, VisibilityQuery { query: String::new(), ..list.clone() }, owned)
+                    .with_routing(meta),
+            )
         }
         // The shard has split meanwhile. The caller asks the new owner for the rest.
         (Some(mut search), owned) => {

@@ -39,6 +39,17 @@ impl Actor {
             return Ok(());
         }
         let (rows, meta_index, effects) = self.pending.take();
+        let mut audit = None;
+        if !effects.audited.is_empty()
+            && let Some(log) = self.ctx.audit.clone()
+        {
+            let Some(first) = self.load_during(log.begin_removals(&effects.audited)).await else {
+                // Nothing was proposed, so the callers retry. The next epoch rejects only the audited steps.
+                effects.fail(&CallError::NotLeader { hint: None });
+                return Err(EpochEndReason::Audit);
+            };
+            audit = Some((log, first));
+        }
         let began_at = self.ctx.clocks.wall();
         let started = Instant::now();
         let in_flight = self.ctx.group_commit.begin(effects.touched.len(), || self.ctx.cpu_pressure(), started);
@@ -50,6 +61,9 @@ impl Actor {
         }
         let outcome = self.load_during(commit).await;
         drop(in_flight);
+        if let Some((log, first)) = audit {
+            log.finish_removals(first, &effects.audited, outcome.is_ok());
+        }
         self.commit_time = started.elapsed();
         if let Some((began, bytes)) = traced {
             trace_commit(&effects, began, bytes, &outcome);
@@ -101,7 +115,10 @@ impl Actor {
     }
 
     fn perform(&mut self, effects: Effects) {
-        let Effects { actions, touched, delivered, due_changes, calls, closed, metrics, runs } = effects;
+        let Effects { actions, touched, delivered, due_changes, calls, closed, metrics, runs, counted, .. } = effects;
+        if let Some(log) = self.ctx.audit.as_ref().filter(|_| !counted.is_empty()) {
+            log.count_removals(counted);
+        }
         self.sweeper.count_closed(closed);
         metrics.publish();
         self.ctx.statistics.record_runs(runs);
@@ -151,7 +168,8 @@ impl Actor {
         let now = self.now();
         for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {
             let from = self.proposer.sender(Arc::clone(&self.ctx), self.mailbox.clone());
-            self.ctx.tasks.spawn(outbox::deliver(from, sender.to_id(), sequence, send));
+            let token = self.outbox.begin_delivery(&sender, sequence);
+            self.ctx.tasks.spawn(outbox::deliver(from, token, sender.to_id(), sequence, send));
         }
     }
 }

@@ -80,6 +80,7 @@ impl Actor {
             // The broker drops a shard's tasks while it waits for the shard's counts.
             self.backlog.set_limits(view.concurrency_limits());
             self.backlog.reoffer_queue(&key);
+            self.backlog.report_all_spilled(&key);
             self.backlog.on_poll(&key);
         }
     }
@@ -99,9 +100,17 @@ impl Actor {
 
     /// Updates the memory charge, and sends the pending reports. Call this only when the batch has no unapplied rows.
     pub(super) fn report_permits(&mut self) {
-        self.permits_charge.resize(self.permits.bytes());
+        self.permits_charge.resize(self.permits.bytes() + self.backlog.spilled_bytes());
         for (node, report) in self.permits.take_reports(self.extent) {
             self.ctx.queues.report_permits(node, report);
+        }
+    }
+
+    /// Reports the flows that the backlog has spilled or recalled. Call this after its offers have been sent.
+    pub(super) fn report_spilled(&mut self) {
+        for (key, flows) in self.backlog.take_spill_changes() {
+            self.permits.report_spilled(LimitedQueue::of(&key), flows);
+            self.report_permits();
         }
     }
 

@@ -1,5 +1,6 @@
 //! Decides one message: loads missing runs, runs the state machine, and updates the components to match.
 
+mod batch;
 mod claim;
 mod growth;
 mod guard;

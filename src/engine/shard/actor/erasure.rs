@@ -6,6 +6,7 @@ use bristlecone_machine::{Entity, reply};
 use bristlecone_storage::state::{BatchBuilder, Error};
 
 use super::Actor;
+use crate::shard::audit::{self, Effect, Removal};
 use crate::shard::background::Event;
 use crate::shard::cache::Turn;
 use crate::shard::due_runs::DueChange;
@@ -66,12 +67,17 @@ impl Actor {
                 reply::rejected(reply::workflow_not_found(key.workflow_id(), &run_id))
             }
             _ => {
+                let removals = match audit::admit(&self.ctx, || self.erased_runs(&message, &run_ids)) {
+                    Ok(removals) => removals,
+                    Err(error) => return reject(message, error),
+                };
                 if let Err(error) = self.append_erasure(rows) {
                     return reject(
                         message,
                         CallError::Quarantined(format!("the deletion exceeds a storage limit: {error}")),
                     );
                 }
+                self.pending.record_removals(removals);
                 let (namespace_id, workflow) = (key.namespace_id(), key.workflow_id());
                 tracing::warn!(
                     namespace_id,
@@ -99,6 +105,14 @@ impl Actor {
         if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
             self.pending.reply(respond, answer);
         }
+    }
+
+    /// Describes an erasure for the audit log. If the entity's runs are unknown, the record has no run id.
+    fn erased_runs(&self, message: &ShardMessage, run_ids: &BTreeSet<String>) -> Vec<Removal> {
+        let Body::Input { input, .. } = &message.body else { return Vec::new() };
+        let meta = self.ctx.meta.borrow();
+        let run_ids = run_ids.iter().map(String::as_str).chain(run_ids.is_empty().then_some(""));
+        run_ids.map(|run_id| Removal::new(&meta, &message.entity, input, run_id, Effect::Deleted)).collect()
     }
 
     fn append_erasure(&mut self, rows: BatchBuilder) -> Result<(), Unwritable> {

@@ -193,7 +193,8 @@ impl Backlog {
         // Rows that are being read have to be offered first, or a polled queue might never make progress.
         let Some(queue) = self.queues.get_mut(key).filter(|queue| !queue.is_reading()) else { return false };
         queue.weight = None;
-        if queue.is_worth_narrowing() || is_never_evicted(key) {
+        // Each reload would have to pass all spilled rows again.
+        if queue.is_worth_narrowing() || is_never_evicted(key) || queue.has_spilled_flows() {
             queue.levels.values_mut().for_each(|level| level.narrow());
             return true;
         }

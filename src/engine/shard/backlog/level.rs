@@ -7,9 +7,10 @@
 //! even if one key has a flood of older tasks, and a version without workers does not block the other side of a ramp.
 //!
 //! A flow's *frontier* is the position from which it has yet to read rows from the store. Every row is either held in
-//! memory, or lies at or after the frontier of a flow that will read it.
+//! memory, or lies at or after the frontier of a flow that will read it, or belongs to a spilled flow.
 
 mod crowding;
+mod spill;
 mod unread;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,6 +21,8 @@ use bristlecone_machine::versioning::Route;
 use bristlecone_proto::node::LevelBacklog;
 use bristlecone_proto::record::Task;
 
+use self::spill::Spill;
+pub(super) use self::spill::{LOCATIONS_MAX, Recall};
 use self::unread::Unread;
 use super::TaskPosition;
 use crate::metadata::deployments::is_in_ramp;
@@ -32,6 +35,8 @@ pub(super) const OFFERED_MAX: usize = 512;
 const OFFERED_SHARE_MIN: usize = 4;
 /// Maximum number of fairness keys that get a separate flow.
 pub(super) const FLOWS_MAX: usize = 512;
+/// Maximum number of flows, including those of keys that were separated or recalled.
+const FLOWS_EXTENDED_MAX: usize = 2 * FLOWS_MAX;
 /// The windows of a narrow level are smaller by this factor.
 pub(super) const NARROWING: usize = 16;
 /// Estimated overheads in bytes. For a level, this includes its first tree node. For a flow, it includes its key and
@@ -69,6 +74,8 @@ pub(super) struct Level {
     changed_while_reading: Option<BTreeMap<TaskPosition, Option<Task>>>,
     /// Set under memory pressure, to hold and offer fewer tasks.
     is_narrow: bool,
+    /// `None` unless a flow is spilled, or the broker waits for a response about one.
+    spill: Option<Box<Spill>>,
 }
 
 /// A task in memory. It is in one of its flow's sets unless a worker has taken it.
@@ -109,13 +116,14 @@ impl Level {
 
     /// Returns whether the level has no tasks, held or unread.
     pub fn is_empty(&self) -> bool {
-        self.held.is_empty() && self.flows.is_empty()
+        self.held.is_empty() && self.flows.is_empty() && self.spill.is_none()
     }
 
     /// Returns whether no task on one side of the ramp is waiting to be offered.
     pub fn is_all_offered(&self, is_ramped: bool) -> bool {
         let mut flows = self.flows.iter().filter(|(id, _)| id.is_ramped == is_ramped);
         flows.all(|(_, flow)| flow.waiting.is_empty() && flow.frontier().is_none())
+            && self.oldest_spilled(is_ramped).is_none()
     }
 
     /// Returns the percentage that divides the tasks between the two sides of the ramp.
@@ -133,6 +141,7 @@ impl Level {
         let before = std::mem::replace(&mut self.route, route);
         if is_split_anew {
             self.split_flows();
+            self.split_spilled();
         }
         is_split_anew
             || before.current.version != self.route.current.version
@@ -280,7 +289,9 @@ impl Level {
     /// tasks are not counted.
     pub fn backlogs(&self) -> impl Iterator<Item = (&str, LevelBacklog)> {
         let flows = |is_ramped| self.flows.iter().filter(move |(id, _)| id.is_ramped == is_ramped).map(|(_, it)| it);
-        let has_unread = |is_ramped| flows(is_ramped).any(|flow| flow.frontier().is_some());
+        let has_unread = |is_ramped| {
+            flows(is_ramped).any(|flow| flow.frontier().is_some()) || self.oldest_spilled(is_ramped).is_some()
+        };
         let unread = match (has_unread(false), has_unread(true)) {
             (false, false) => (0, 0),
             (true, false) => (self.unread.total(), 0),
@@ -293,7 +304,8 @@ impl Level {
         let side = |is_ramped, unread: u64, added| {
             let held: usize = flows(is_ramped).map(|flow| flow.offered.len() + flow.waiting.len()).sum();
             let firsts = flows(is_ramped).flat_map(|it| [it.offered.first(), it.waiting.first(), it.frontier()]);
-            let oldest = firsts.flatten().map(|position| position.scheduled).filter(|at| *at != UnixNanos::MIN).min();
+            let times = firsts.flatten().map(|position| position.scheduled).chain(self.oldest_spilled(is_ramped));
+            let oldest = times.filter(|at| ![UnixNanos::MIN, UnixNanos::MAX].contains(at)).min();
             LevelBacklog { count: held as u64 + unread, oldest: oldest.unwrap_or_default(), added }
         };
         let current = (self.route.current.version.as_str(), side(false, unread.0, self.added.0));
@@ -307,35 +319,48 @@ impl Level {
     }
 
     /// Starts a read once some flow with unread rows has drained to half of its share. Other flows are topped up too,
-    /// because the reader scans past their rows anyway.
-    pub fn begin_reading(&mut self) -> Option<BTreeMap<FlowId, FlowRead>> {
-        let shares = self.shares();
+    /// because the reader scans past their rows anyway. A recall also starts a read, but no scan.
+    pub fn begin_reading(&mut self) -> Option<(BTreeMap<FlowId, FlowRead>, Vec<Recall>)> {
+        if self.is_reading() {
+            return None;
+        }
+        let (recalls, shares) = (self.begin_recalls(), self.shares());
         let limit = |id: &FlowId| shares.waiting(id);
         let needs_refill = |id: &FlowId, flow: &Flow| flow.unread.is_some() && flow.waiting.len() <= limit(id) / 2;
-        if self.changed_while_reading.is_some() || !self.flows.iter().any(|(id, flow)| needs_refill(id, flow)) {
+        let needs_scan = self.flows.iter().any(|(id, flow)| needs_refill(id, flow));
+        if !needs_scan && recalls.is_empty() {
             return None;
         }
         self.changed_while_reading = Some(BTreeMap::new());
-        let unread = self.flows.iter_mut().filter(|(_, flow)| flow.unread.is_some());
+        let unread = self.flows.iter_mut().filter(|(_, flow)| needs_scan && flow.unread.is_some());
         let wanted = unread.map(|(id, flow)| {
             flow.reading = flow.unread.take();
             let rows = limit(id).saturating_sub(flow.waiting.len());
             (id.clone(), FlowRead { from: flow.reading.clone(), rows, found: BTreeMap::new() })
         });
-        Some(wanted.collect())
+        Some((wanted.collect(), recalls))
     }
 
     /// Merges the results of a read with the changes made while it was in flight.
-    pub fn end_reading(&mut self, read: BTreeMap<FlowId, FlowRead>) {
+    pub fn end_reading(&mut self, read: BTreeMap<FlowId, FlowRead>, recalls: Vec<Recall>) {
         let changed_while_reading = self.changed_while_reading.take().unwrap_or_default();
+        let mut rows: Vec<_> = recalls.into_iter().map(|recall| (recall.id.clone(), self.end_recall(recall))).collect();
         for (id, FlowRead { from, found, .. }) in read {
             let flow = self.flows.entry(id.clone()).or_default();
             flow.reading = None;
             if let Some(rest) = from {
                 flow.leave_unread(rest);
             }
+            rows.push((id, found));
+        }
+        for (id, found) in rows {
             for (position, task) in found {
-                if !changed_while_reading.contains_key(&position) && !self.held.contains_key(&position) {
+                if changed_while_reading.contains_key(&position) || self.held.contains_key(&position) {
+                    continue;
+                }
+                if let Some(spilled) = self.spilled_flow_of(&task) {
+                    self.add_to_spilled(spilled, &position, &task);
+                } else {
                     self.unread.remove(&task.workflow_id);
                     self.hold(id.clone(), position, task);
                 }
@@ -348,7 +373,7 @@ impl Level {
                 self.admit_unless_held(position, task);
             }
         }
-        if self.flows.values().all(|flow| flow.unread.is_none()) {
+        if self.spilled() == 0 && self.flows.values().all(|flow| flow.unread.is_none()) {
             self.unread = Unread::default();
         }
     }
@@ -361,8 +386,16 @@ impl Level {
         }
     }
 
-    /// Holds a new row in memory, unless its flow is full or has older unread rows.
+    /// Holds a new row in memory, unless its flow is full, is spilled or has older unread rows.
     fn admit(&mut self, position: TaskPosition, task: Task) {
+        if let Some(id) = self.spilled_flow_of(&task) {
+            self.unread.add(&task.workflow_id);
+            return match &mut self.changed_while_reading {
+                // The read may be the flow's recall.
+                Some(changed_while_reading) => drop(changed_while_reading.insert(position, Some(task))),
+                None => self.add_to_spilled(id, &position, &task),
+            };
+        }
         let id = self.flow_of(&task);
         let limit = self.shares().waiting(&id);
         let is_behind = |flow: &Flow| flow.frontier().is_some_and(|frontier| *frontier <= position);
@@ -467,7 +500,7 @@ impl Level {
     }
 
     fn shares(&self) -> Shares {
-        Shares { flows: self.flows.len(), divisor: if self.is_narrow { NARROWING } else { 1 } }
+        Shares { flows: self.flows.len() + self.spilled(), divisor: if self.is_narrow { NARROWING } else { 1 } }
     }
 
     fn flow_of(&self, task: &Task) -> FlowId {

@@ -10,9 +10,9 @@ use bristlecone_proto::Message;
 use bristlecone_proto::node::QueueKey;
 use bristlecone_proto::record::Task;
 use bristlecone_storage::state::keys::{self, Key, Slot};
-use bristlecone_storage::state::{Direction, Error, Read};
+use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 
-use super::level::{FlowId, FlowRead};
+use super::level::{FlowId, FlowRead, LOCATIONS_MAX, Recall};
 use super::{LevelKey, TaskPosition};
 use crate::loader::report_undecodable;
 
@@ -23,6 +23,7 @@ pub struct Refill {
     pub(super) level: LevelKey,
     pub(super) ramp_percentage: f32,
     pub(super) flows: BTreeMap<FlowId, FlowRead>,
+    pub(super) recalls: Vec<Recall>,
 }
 
 impl Refill {
@@ -31,6 +32,7 @@ impl Refill {
     /// # Errors
     /// Fails if the store cannot be read. The frontiers are then unchanged.
     pub fn read(&mut self, rows: &(impl Read + ?Sized), slots: Range<Slot>) -> Result<(), Error> {
+        self.read_recalls(rows)?;
         let Some(first) = self.active_reads().filter_map(|wanted| wanted.from.as_ref()).min() else { return Ok(()) };
         // Seek to the frontier, because deleted rows before it leave tombstones until compaction.
         let from = (self.level.priority, first.scheduled);
@@ -61,6 +63,36 @@ impl Refill {
         for wanted in self.flows.values_mut().filter(|wanted| wanted.rows > 0) {
             let next = if wanted.found.len() > wanted.rows { wanted.found.pop_last() } else { None };
             wanted.from = next.map(|(position, _)| position);
+        }
+        Ok(())
+    }
+
+    /// Reads the rows at the locations of the recalled flows.
+    fn read_recalls(&mut self, rows: &(impl Read + ?Sized)) -> Result<(), Error> {
+        let kind = u8::try_from(self.queue.kind).unwrap_or_default();
+        let queue = (self.queue.name.as_str(), self.level.version.as_str());
+        for recall in &mut self.recalls {
+            let mut found = BTreeMap::new();
+            for location in &recall.locations {
+                let from = |scheduled| {
+                    let first = (self.level.priority, scheduled);
+                    keys::tasks_from(location.slot(), &self.queue.namespace_id, kind, queue, first).start
+                };
+                let range = KeyRange::new(from(location.start()), from(location.end()));
+                rows.scan(&range, Direction::Forward, &mut |key, value| {
+                    if let Ok((_, Key::Task { scheduled, run, event, .. })) = Key::parse(key)
+                        && let Some(task) = decode(value)
+                        && FlowId::of(&task, self.ramp_percentage) == recall.id
+                    {
+                        found.insert(TaskPosition { scheduled, run_id: run.to_string().into(), event }, task);
+                    }
+                    if found.len() > LOCATIONS_MAX + 1 {
+                        found.pop_last();
+                    }
+                    ControlFlow::Continue(())
+                })?;
+            }
+            recall.found = Some(found);
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! Tests a backlog against a real store: the order of offers, and that no task is lost.
 
+mod spill;
+
 use std::collections::BTreeSet;
 
 use bristlecone_machine::Row;
@@ -7,6 +9,7 @@ use bristlecone_machine::entity::row::TaskKind;
 use bristlecone_proto::node::LevelBacklog;
 use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
 use bristlecone_proto::temporal::api::deployment::v1::{RoutingConfig, WorkerDeploymentVersionInfo};
+use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimit, RateLimitConfig, TaskQueueConfig};
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT, Slot};
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 use rand::rngs::StdRng;
@@ -149,8 +152,9 @@ fn ramp(percentage: f32) -> Arc<MetaView> {
         ramping_version_percentage_changed_time: Some(timestamp(1)),
         ..RoutingConfig::default()
     };
-    let queue = VersionTaskQueueInfo { name: "q".into(), r#type: task_kind(TaskKind::Workflow).into() };
-    let info = Some(WorkerDeploymentVersionInfo { task_queue_infos: vec![queue], ..Default::default() });
+    let queue = |kind| VersionTaskQueueInfo { name: "q".into(), r#type: task_kind(kind).into() };
+    let task_queue_infos = [TaskKind::Workflow, TaskKind::Activity].map(queue).into();
+    let info = Some(WorkerDeploymentVersionInfo { task_queue_infos, ..Default::default() });
     let mut batch = BatchBuilder::new();
     let deployment = record::Deployment { routing: Some(routing), ..Default::default() };
     batch.put_row(META_SLOT, &Key::Deployment { namespace: Id::new("n"), name: "shop".into() }, &deployment);
@@ -633,11 +637,13 @@ fn a_queue_that_never_fits_is_drained_by_its_claims() {
 }
 
 #[test]
-fn a_key_at_its_concurrency_limit_blocks_neither_lower_priorities_nor_the_overflow_flow() {
+fn a_key_at_its_rate_limit_blocks_neither_lower_priorities_nor_the_overflow_flow() {
     let mut shard = Shard::new();
-    let mut limits = ConcurrencyLimits::default();
-    limits.put("n".into(), "q".into(), record::ConcurrencyLimit::default());
-    shard.backlog.set_limits(&limits);
+    let limit = RateLimitConfig { rate_limit: Some(RateLimit { requests_per_second: 1.0 }), ..Default::default() };
+    let config = TaskQueueConfig { fairness_keys_rate_limit_default: Some(limit), ..Default::default() };
+    let (mut batch, kind) = (BatchBuilder::new(), task_kind(TaskKind::Activity) as u8);
+    batch.put_row(META_SLOT, &Key::QueueConfig { namespace: Id::new("n"), kind, queue: "q".into() }, &config);
+    shard.backlog.reroute(&Arc::new(MetaView::default().after(1, &batch.finish().unwrap()).unwrap()));
     let write = |shard: &mut Shard, priority, number, name: Option<String>| {
         let task = name.map(|fairness_key| record::Task { fairness_key, ..record::Task::default() });
         shard.write_in("n", TaskKey { kind: TaskKind::Activity, ..key(priority, number) }, task);

@@ -3,6 +3,7 @@
 use bristlecone_base::prometheus::{Group, Namespace, Registrar};
 use bristlecone_machine::schedule::Missed;
 use bristlecone_machine::time::nanos;
+use bristlecone_proto::entity::input::Kind;
 use metrics::Counter;
 
 use super::{BatchMetrics, Transition};
@@ -13,6 +14,7 @@ struct Series {
     overlapped: Counter,
     buffer_full: Counter,
     rejected: Counter,
+    removed: Counter,
 }
 
 /// Creates a namespace's schedule counters at zero, and keeps them. A series that first appears at 1 shows no increase,
@@ -21,13 +23,23 @@ pub fn announce_counters(namespace: &Namespace) {
     namespace.group::<Series>(&[], &[]);
 }
 
-/// Adds the actions that a step took or missed.
+/// Adds the actions that a step took or missed, and the removal of an idle schedule.
 pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>) {
-    let Transition { namespace, before, step, .. } = transition;
+    let Transition { namespace, before, input, step, .. } = transition;
     let after = step.next.as_ref().and_then(|next| next.schedule.as_ref());
     let counts = before.schedule.as_ref().zip(after).map(|(old, new)| new.head.action_count - old.head.action_count);
     let started = usize::try_from(counts.unwrap_or(0)).unwrap_or(0);
-    if started == 0 && step.missed.is_empty() {
+    let is_removed = before.schedule.is_some()
+        && step.next.is_some()
+        && after.is_none()
+        && matches!(input.kind, Some(Kind::Wake(_)));
+    if is_removed {
+        tracing::info!(
+            namespace = before.id.namespace,
+            schedule = before.id.business_id(),
+            "removing an idle schedule"
+        );
+    } else if started == 0 && step.missed.is_empty() {
         return;
     }
     let Some(series) = namespace.group::<Series>(&[], &[]) else { return };
@@ -41,6 +53,7 @@ pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>) {
         batch.count(counter, 1);
     }
     batch.count(&series.started, started as u64);
+    batch.count(&series.removed, is_removed.into());
     for action in after.iter().flat_map(|schedule| schedule.head.recent_actions.iter().rev().take(started)) {
         if let (Some(due), Some(actual)) = (&action.schedule_time, &action.actual_time) {
             batch.duration(&namespace.histogram("schedule_action_delay", &[], &[]), nanos(due), nanos(actual));
@@ -55,6 +68,7 @@ impl Group for Series {
             late: registrar.counter("schedule_missed_catchup_window", &[]),
             overlapped: registrar.counter("schedule_overlap_skipped", &[]),
             buffer_full: registrar.counter("schedule_buffer_overruns", &[]),
+            removed: registrar.counter("schedule_idle_removals", &[]),
             rejected: registrar.counter("schedule_action_errors", &[]),
         }
     }

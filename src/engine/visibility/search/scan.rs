@@ -21,6 +21,7 @@ use super::meter::Meter;
 use super::page::Page;
 use super::{Search, SearchError};
 use crate::loader;
+use crate::metadata::MetaView;
 use crate::visibility::audit;
 
 /// Returns one page of the scan, starting at the requested position. The page ends when it is full, when the shard's
@@ -30,6 +31,7 @@ pub(super) fn scan(
     rows: &dyn Read,
     slots: Range<Slot>,
     (filter, list): (&Filter, &VisibilityQuery),
+    routing: Option<&MetaView>,
     scan: &Scan,
     meter: &mut Meter<'_>,
 ) -> Result<ListPage, SearchError> {
@@ -51,7 +53,7 @@ pub(super) fn scan(
     let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
 
     let mut cursor = rows.cursor(&keys::slot_range(first, end))?;
-    let mut search = Search::new(rows, &filter, &list, meter);
+    let mut search = Search::new(rows, &filter, &list, routing, meter);
     let (plan, lookup) = search.choose(&(first..first + 1), &mut *cursor)?;
     let mut page = ListPage::default();
     for slot in first..end {

@@ -272,7 +272,7 @@ fn run_plan(store: &dyn StateStore, filter: &Filter, list: &VisibilityQuery, pla
     let Some(plan) = plan else { return run_search(store, filter, list) };
     let (view, slice) = (store.view(), slice(u64::MAX));
     let mut search = ShardSearch::new(filter.clone(), list.clone(), SLOTS);
-    search.plan = Some(Search::new(&*view, filter, list, &mut Meter::new(&slice)).prepare(plan.clone()));
+    search.plan = Some(Search::new(&*view, filter, list, None, &mut Meter::new(&slice)).prepare(plan.clone()));
     search.run(&*view, &slice).expect("search succeeds");
     search.into_page()
 }
@@ -445,7 +445,7 @@ fn a_long_value_list_costs_in_proportion_to_stored_rows() {
         let (rows, count, slice) = (store.view(), list(&filter, 0, Bytes::new(), true), slice(u64::MAX));
         let plan = Plan::all(&filter, &count).remove(0);
         let mut search = ShardSearch::new(filter.clone(), count.clone(), 0..keys::SLOTS);
-        search.plan = Some(Search::new(&*rows, &filter, &count, &mut Meter::new(&slice)).prepare(plan));
+        search.plan = Some(Search::new(&*rows, &filter, &count, None, &mut Meter::new(&slice)).prepare(plan));
         let cost = search.run(&*rows, &slice).expect("search succeeds");
         assert_eq!(search.into_page().count, i64::from(RUNS / 2), "{name}");
         // One seek for each value in each slot would be eight million.

@@ -3,19 +3,17 @@
 use alloc::format;
 
 use bristlecone_proto::entity::{Rejection, Reply};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Callback, Link, OnConflictOptions};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::{Message, record};
 
 use super::SCHEDULED_EVENT_ID;
 use crate::callback::{self, Subject};
+use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::{Step, reply};
-
-/// Maximum number of request ids, and of attached links, per run. Requests that attach callbacks are limited by those.
-const ATTACHED_MAX: usize = 100;
 
 /// The parts of a request to start a standalone activity or Nexus operation that can be attached to a run.
 #[derive(Clone, Copy)]
@@ -32,23 +30,20 @@ pub(crate) struct Attachment<'a> {
 pub(crate) fn attach(mut draft: Draft<'_>, run_id: &str, request: Attachment<'_>, reply: Reply) -> Step {
     let options = request.options;
     let run = draft.run(run_id);
-    let stored = links(run);
-    let mut new_links = request.links.to_vec();
-    new_links.retain(|link| options.attach_links && !run.links.contains(link) && !stored.contains(link));
+    let limits = draft.ctx().limits;
+    let is_retry = run.head.standalone.iter().flat_map(|it| &it.link_request_ids).any(|id| id == request.request_id);
+    let new_links = if options.attach_links && !is_retry { request.links } else { &[] };
     if !options.attach_request_id && new_links.is_empty() {
         return draft.unchanged(reply);
     }
     let callbacks = if options.attach_completion_callbacks { request.callbacks } else { &[] };
     if !callbacks.is_empty()
-        && let Err(rejection) = callback::check_room(run, callbacks, request.subject, draft.ctx().limits)
+        && let Err(rejection) = callback::check_room(run, callbacks, request.subject, limits)
     {
         return draft.reject(rejection);
     }
-    if options.attach_request_id && callbacks.is_empty() && run.head.request_ids.len() >= ATTACHED_MAX {
-        return draft.reject(limit_exceeded("request IDs"));
-    }
-    if stored.len() + new_links.len() > ATTACHED_MAX {
-        return draft.reject(limit_exceeded("links"));
+    if let Err(rejection) = check_link_count(run.links.len() + links(run).len(), new_links, request.subject, limits) {
+        return draft.reject(rejection);
     }
     draft.begin_transition(run_id);
     let now = Some(timestamp(draft.now()));
@@ -61,7 +56,18 @@ pub(crate) fn attach(mut draft: Draft<'_>, run_id: &str, request: Attachment<'_>
             record::RequestIdInfo { event_type, event_id: SCHEDULED_EVENT_ID, ..Default::default() },
         );
     }
-    head.standalone.get_or_insert_default().attached_links.extend(new_links);
+    let stored = head.standalone.get_or_insert_default();
+    stored.attached_links.extend_from_slice(new_links);
+    if !options.attach_request_id {
+        stored.link_request_ids.push(request.request_id.into());
+    }
+    // Every later step rewrites the head.
+    if !i64::try_from(head.encoded_len()).is_ok_and(|bytes| bytes <= limits.state_bytes_max) {
+        return draft.reject(reply::failed_precondition(format!(
+            "attached request ids, links and callbacks would exceed {} bytes (setting: limit.mutableStateSize.error)",
+            limits.state_bytes_max
+        )));
+    }
     draft.finish(reply)
 }
 
@@ -70,6 +76,23 @@ pub(super) fn links(run: &Run) -> &[Link] {
     run.head.standalone.as_ref().map_or(&[], |stored| &stored.attached_links)
 }
 
-fn limit_exceeded(what: &str) -> Rejection {
-    reply::failed_precondition(format!("cannot attach more than {ATTACHED_MAX} {what} to an execution"))
+/// Checks that a run with `attached` links has room for the `new` ones.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` if it would have too many.
+pub(crate) fn check_link_count(
+    attached: usize,
+    new: &[Link],
+    subject: Subject,
+    limits: &Limits,
+) -> Result<(), Rejection> {
+    let limit = limits.standalone_links_max;
+    if new.is_empty() || attached + new.len() <= limit {
+        return Ok(());
+    }
+    let owner = if subject == Subject::Activity { "an activity" } else { "a nexus operation" };
+    Err(reply::failed_precondition(format!(
+        "cannot attach more than {limit} links to {owner} ({attached} links already attached) \
+         (setting: chasm.maxLinksPerComponent)"
+    )))
 }

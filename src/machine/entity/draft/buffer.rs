@@ -14,7 +14,6 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::Draft;
-use crate::start_queue;
 use crate::workflow::event::{self, Link};
 use crate::workflow::{fold, time_skipping};
 
@@ -95,7 +94,6 @@ impl Draft<'_> {
                 self.schedule_task_for_updates(&run_id);
                 self.reset_from_bad_binary(&run_id);
                 time_skipping::skip_if_idle(self, &run_id);
-                start_queue::close_if_canceled(self, &run_id);
             }
             self.end_batch(&run_id);
         }

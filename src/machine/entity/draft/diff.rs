@@ -91,13 +91,15 @@ impl Draft<'_> {
         }
     }
 
-    /// Copies the priority key of each changed run to where its visibility record is derived from.
+    /// Copies the priority and fairness keys of each changed run to where its visibility record is derived from.
     fn list_priorities(&mut self) {
         for run_id in self.writing.keys() {
             let Some(run) = self.entity.runs.get_mut(run_id) else { continue };
-            let key = visibility::priority_key(run);
-            if run.head.listed_priority_key != key {
-                Arc::make_mut(run).head.listed_priority_key = key;
+            let (priority, fairness) = visibility::priority_keys(run);
+            if run.head.listed_priority_key != priority || run.head.listed_fairness_key != fairness {
+                let keys = (priority, String::from(fairness));
+                let head = &mut *Arc::make_mut(run).head;
+                (head.listed_priority_key, head.listed_fairness_key) = keys;
             }
         }
     }
@@ -248,6 +250,7 @@ impl Draft<'_> {
         let same = |before: &Run| {
             (before.head.status, &before.head.stuck) == (now.head.status, &now.head.stuck)
                 && before.head.listed_priority_key == now.head.listed_priority_key
+                && before.head.listed_fairness_key == now.head.listed_fairness_key
                 && Arc::ptr_eq(&before.fields, &now.fields)
                 && now.is_running()
         };

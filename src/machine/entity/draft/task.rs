@@ -140,7 +140,7 @@ impl Draft<'_> {
         let Some(task) = &self.run(run_id).head.workflow_task else { return };
         if task.attempt > 1 {
             let limits = self.ctx.limits;
-            fold::workflow_task::failed(self.run_mut(run_id), cause, limits);
+            fold::workflow_task::retry_failed(self.run_mut(run_id), cause, limits);
             return;
         }
         let attributes = WorkflowTaskFailedEventAttributes {

@@ -115,9 +115,9 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteNexusOperationExecuti
 /// Validates the request, and returns the id of the run that it refers to.
 fn find(draft: &Draft<'_>, request: &EndRequest<'_>) -> Result<String, Rejection> {
     let limits = draft.ctx().limits;
-    check_length(request.request_id, "request_id", limits.id_bytes_max)?;
+    check_length(request.request_id, "request_id", limits.id_bytes_max, "limit.maxIDLength")?;
     check_ids(request.operation_id, request.run_id, limits)?;
-    check_length(request.identity, "identity", limits.id_bytes_max)?;
-    check_length(request.reason, "reason", limits.nexus.reason_bytes_max)?;
+    check_length(request.identity, "identity", limits.id_bytes_max, "limit.maxIDLength")?;
+    check_length(request.reason, "reason", limits.nexus.reason_bytes_max, "nexusoperation.limit.reasonLength")?;
     draft.find_run(request.run_id)
 }

@@ -8,6 +8,7 @@
 //! - `caller-timeout 5s`: sets the caller's timeout for later requests.
 //! - `purge`: purges a run. `purge-entity`: purges the entity, as namespace deletion does.
 //! - `namespace retention=1h [history] [visibility]`: sets the retention, and the parts that are archived.
+//! - `grace for=30s`: postpones timeouts, as the end of a hold does.
 //! - `archived run=r1 [history] [visibility] [may-purge]`: reports the archiver's round.
 //! - `task-ids r1`: prints the task ids of a run's events.
 //!
@@ -46,6 +47,7 @@
 //! - `pause`, `unpause`, `options mask=priority priority=1`: these apply to the whole workflow. The mask
 //!   `versioning_override` takes `pin=name.build` or `auto-upgrade`.
 //! - `rule slow type=Work`, `no-rule slow`: add and remove a workflow rule. See `rules.rs`.
+//! - `problems`, `retry-task`: describe why the run is stuck, and end the backoff of its workflow task.
 //! - `bad-binary sum reason=broken`: marks a worker binary as bad.
 //!
 //! # Workflow limits
@@ -65,6 +67,8 @@
 //! # Outbox
 //! - `deliver`: delivers messages and their replies until all outboxes are empty.
 //! - `deliver-only wf [to=child]`: delivers an entity's oldest message, but not the reply.
+//! - `blocked [to=child] [quarantine]`: reports that a quota or a quarantine blocks the oldest message.
+//! - `refuse`: tells the senders of all messages that a quota has refused them.
 //! - `reply-only`: delivers the reply to that message.
 //! - `drop-receipt`: tells the receiver of that message to drop its receipt.
 
@@ -83,10 +87,12 @@ use std::collections::BTreeMap;
 
 use bristlecone_machine::context::QueueLevels;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
+use bristlecone_proto::entity::delivery_blocked::Obstacle;
 use bristlecone_proto::entity::{
-    ActivityStarted, Archived, CountWorkflow, DequeueWorkflow, DropReceipt, Input, Origin, OutboxReply,
-    PersistTaskStart, Poll, PurgeEntity, PurgeRun, StartActivity, StartWorkflowTask, StickyUnavailable,
-    UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
+    ActivityStarted, Archived, CountWorkflow, DeliveryBlocked, DequeueWorkflow, DescribeProblems, DropReceipt, Input,
+    Origin, OutboxReply, PersistTaskStart, Poll, PurgeEntity, PurgeRun, RetryWorkflowTask, StartActivity,
+    StartWorkflowTask, StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted,
+    WorkflowTaskToken, input, reply,
 };
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, Principal, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
@@ -145,6 +151,11 @@ impl Commands {
                     (line.has("history"), line.has("visibility"));
                 "set\n".into()
             }
+            "grace" => {
+                let end = line.nanos("for").map(|period| self.shell.now + period);
+                self.shell.lookup.grace_ends = end.map(bristlecone_machine::time::RealTime);
+                "set\n".into()
+            }
             "bad-binary" => {
                 let bad_binaries = &mut self.shell.namespace.bad_binaries;
                 bad_binaries.insert(line.arg().into(), line.or("reason", ""));
@@ -168,7 +179,15 @@ impl Commands {
             "read-mark" => self.read_mark(line),
             "clock" => self.clock(line),
             "deliver" => self.deliver(),
+            "refuse" => {
+                let messages = self.shell.outbox();
+                let refuse = |(sender, sequence, target): &(String, u64, String)| {
+                    print::outcome(&self.shell.refuse(sender, *sequence, target), &mut self.names)
+                };
+                messages.iter().map(refuse).collect()
+            }
             "deliver-only" => self.deliver_only(line),
+            "blocked" => self.blocked(line),
             "reply-only" => {
                 let (sender, _, reply_message) = self.delivered.clone().expect("a message was delivered");
                 let outcome = self.shell.send(&sender, of(input::Kind::OutboxReply(reply_message)));
@@ -220,6 +239,8 @@ impl Commands {
             }),
             "callback-attempted" => self.callback_attempted(line),
             "purge-entity" => input::Kind::PurgeEntity(PurgeEntity {}),
+            "problems" => input::Kind::DescribeProblems(DescribeProblems { execution: self.execution(line) }),
+            "retry-task" => input::Kind::RetryWorkflowTask(RetryWorkflowTask { execution: self.execution(line) }),
             "take" => self.take(line),
             "dequeue" => {
                 let tasks = self.shell.offered(&entity_of(line));
@@ -393,6 +414,16 @@ impl Commands {
         printed
     }
 
+    fn blocked(&mut self, line: &Line) -> String {
+        let fits = |(_, _, target): &(String, u64, String)| line.value("to").is_none_or(|wanted| wanted == target);
+        let (sender, sequence, _) = self.shell.outbox().into_iter().find(fits).expect("a pending message");
+        let run_id = self.shell.entity(&sender).and_then(|entity| Some(entity.sends.get(&sequence)?.run_id.clone()));
+        let obstacle = if line.has("quarantine") { Obstacle::Quarantine } else { Obstacle::Quota };
+        let blocked = DeliveryBlocked { sequence, run_id: run_id.unwrap_or_default(), obstacle: obstacle.into() };
+        let outcome = self.shell.send(&sender, of(input::Kind::DeliveryBlocked(blocked)));
+        print::outcome(&outcome, &mut self.names)
+    }
+
     fn limit(&mut self, line: &Line) -> String {
         let (name, value) = line.arg().split_once('=').expect("name=value");
         let number: i64 = value.parse().expect("a number");
@@ -426,6 +457,9 @@ impl Commands {
             }
             "nexus_header_bytes_max" => limits.nexus.header_bytes_max = number as usize,
             "nexus_token_bytes_max" => limits.nexus.token_bytes_max = number as usize,
+            "schedule_idle_ms" => limits.schedules.idle_ms = number,
+            "schedule_buffer_max" => limits.schedules.buffer_max = number as usize,
+            "schedule_starts_max" => self.shell.schedule_starts_max = number as usize,
             "links_max" => limits.links_max = number as usize,
             "nexus_schedule_to_close_ms_max" => limits.nexus.schedule_to_close_ms_max = number,
             "nexus_cancel_events" => limits.nexus.cancel_events = number != 0,

@@ -97,6 +97,7 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         namespace_id: String::new(),
         priority_levels: 0,
         listed_priority_key: 0,
+        listed_fairness_key: String::new(),
         archive_due: 0,
         history_archived: false,
         visibility_archived: false,
@@ -115,6 +116,7 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         workflow_task_problems: 0,
         last_problem: String::new(),
         stuck: Vec::new(),
+        stuck_state: None,
         workflow_task_stamp: 0,
         next_workflow_task_attempt: 0,
         close_attempted: false,
@@ -131,6 +133,7 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         scheduled_by: None,
         routing: None,
         import_id: 0,
+        is_reset_of_import: false,
         restored_time: 0,
         ..(*run.head).clone()
     };

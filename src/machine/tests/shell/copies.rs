@@ -33,6 +33,6 @@ impl Shell {
             start_time: run.head.reset_start_time,
         };
         let batches = batches.map(|events| History { events }).collect();
-        ImportRun { run_id: run.id.clone(), batches, state: Some(state), pending_events: Vec::new() }
+        ImportRun { run_id: run.id.clone(), batches, state: Some(state), ..ImportRun::default() }
     }
 }

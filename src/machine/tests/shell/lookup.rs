@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::context::NamespaceLookup;
+use bristlecone_machine::time::RealTime;
 use bristlecone_machine::versioning::{Route, version_string};
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::ConcurrencyLimit;
@@ -18,6 +19,8 @@ pub struct Lookup {
     pub missing_queues: BTreeSet<(String, String)>,
     /// The workflow limits of all namespaces.
     pub workflow_limits: ConcurrencyLimit,
+    /// The end of the grace period after a hold.
+    pub grace_ends: Option<RealTime>,
     /// How often a step has required the metadata to be confirmed as current.
     pub confirmations: Cell<u32>,
 }
@@ -30,6 +33,10 @@ impl NamespaceLookup for Lookup {
             _ => return None,
         };
         Some(id.to_string())
+    }
+
+    fn timeouts_postponed_until(&self, _: &str, now: RealTime) -> Option<RealTime> {
+        self.grace_ends.filter(|end| now < *end)
     }
 
     fn endpoint_id(&self, name: &str) -> Option<String> {

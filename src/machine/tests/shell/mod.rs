@@ -48,6 +48,7 @@ pub struct Shell {
     pub namespace: Namespace,
     pub lookup: lookup::Lookup,
     pub caller_timeout_ms: u64,
+    pub schedule_starts_max: usize,
     inputs: u128,
     entities: BTreeMap<String, EntitySlot>,
 }
@@ -87,6 +88,7 @@ impl Default for Shell {
             },
             lookup: lookup::Lookup::default(),
             caller_timeout_ms: 0,
+            schedule_starts_max: usize::MAX,
             inputs: 0,
             entities: BTreeMap::new(),
         }
@@ -118,7 +120,7 @@ impl Shell {
             namespace: if workflow_id.starts_with(OTHER) { &other } else { &self.namespace },
             namespaces: &self.lookup,
             caller_timeout_ms: self.caller_timeout_ms,
-            schedule_starts_max: usize::MAX,
+            schedule_starts_max: self.schedule_starts_max,
             feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
             request_id_version: 0,
         };
@@ -205,6 +207,12 @@ impl Shell {
             self.send(target, of(input::Kind::DropReceipt(drop_receipt)));
         }
         outcome
+    }
+
+    /// Tells the sender of an outbox message that a quota has refused it.
+    pub fn refuse(&mut self, sender: &str, sequence: u64, target: &str) -> Outcome {
+        use bristlecone_machine::reply::{Cause, caused_by, rejected};
+        self.deliver_reply(sender, sequence, target, rejected(caused_by(Cause::NoRoom, "over the quota")))
     }
 
     /// Returns the entity with all of its runs loaded.

@@ -6,6 +6,7 @@ use std::fmt::Debug;
 
 use bristlecone_machine::entity::row::TaskKind;
 use bristlecone_machine::{Row, UpdateEvent, UpdateStateChange};
+use bristlecone_proto::entity::send::State;
 use bristlecone_proto::entity::{ImportProgress, Reply, reply};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -271,7 +272,10 @@ fn row_lines(row: &Row) -> Vec<String> {
             Some(send) => {
                 let target = send.target.as_ref().map(|target| target.encoded_id.as_str()).unwrap_or_default();
                 let kind = send.input.as_ref().and_then(|input| input.kind.as_ref()).map(compact).unwrap_or_default();
-                vec![format!("+send {} to {target}: {kind}", sequence_text(*sequence))]
+                match send.state() {
+                    State::Pending => vec![format!("+send {} to {target}: {kind}", sequence_text(*sequence))],
+                    state => vec![format!("send {} to {target} is {state:?}", sequence_text(*sequence))],
+                }
             }
             None => vec![format!("-send {}", sequence_text(*sequence))],
         },

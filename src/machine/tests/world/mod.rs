@@ -175,6 +175,12 @@ impl World {
             }
             Op::Deliver { which } => self.deliver(*which),
             Op::DeliverReply { which } => self.deliver_reply(*which),
+            Op::Refuse => {
+                for (sender, sequence, target) in self.deliverable() {
+                    let outcome = self.shell.refuse(&sender, sequence, &target);
+                    self.observe(&sender, &outcome);
+                }
+            }
             Op::LoseReply { which } => {
                 if !self.replies.is_empty() {
                     self.replies.remove(usize::from(*which) % self.replies.len());

@@ -130,6 +130,8 @@ pub enum Op {
     DeliverReply {
         which: u8,
     },
+    /// Refuses every deliverable message because of a quota.
+    Refuse,
     /// Drops a reply that is in flight.
     LoseReply {
         which: u8,
@@ -265,6 +267,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => id().prop_map(|workflow| Op::Wake { workflow }),
         10 => any::<u8>().prop_map(|which| Op::Deliver { which }),
         10 => any::<u8>().prop_map(|which| Op::DeliverReply { which }),
+        5 => Just(Op::Refuse),
         2 => any::<u8>().prop_map(|which| Op::LoseReply { which }),
         1 => any::<u8>().prop_map(|which| Op::DuplicateReply { which }),
         6 => Just(Op::Exchange),

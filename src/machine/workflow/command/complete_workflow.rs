@@ -20,7 +20,8 @@ pub(super) fn apply(
     check_no_buffered_events(ctx)?;
     if !validate::payloads_fit(attributes.result.as_ref(), draft.ctx().limits) {
         // The cause looks wrong, but Temporal reports it here and dashboards may depend on it.
-        let message = "CompleteWorkflowExecutionCommandAttributes.Result exceeds size limit.";
+        let message =
+            "CompleteWorkflowExecutionCommandAttributes.Result exceeds size limit. (setting: limit.blobSize.error)";
         return Err(CommandFailure::fatal(Cause::BadScheduleActivityAttributes, message));
     }
     let plan = successor::after_success(draft.run(&ctx.run_id), draft.now());

@@ -73,7 +73,7 @@ fn validated(
     if length > limit {
         return Err(bad(format!(
             "WorkflowType on ContinueAsNewWorkflowExecutionCommand exceeds length limit. \
-             WorkflowType={name} Length={length} Limit={limit}"
+             WorkflowType={name} Length={length} Limit={limit} (setting: limit.maxIDLength)"
         )));
     }
     let normal = TaskQueue { kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() };
@@ -125,10 +125,16 @@ fn check_sizes(
 ) -> Result<(), CommandFailure> {
     let fatal = |text: &str| CommandFailure::fatal(CAUSE, text);
     if !validate::payloads_fit(command.input.as_ref(), ctx.limits) {
-        return Err(fatal("ContinueAsNewWorkflowExecutionCommandAttributes. Input exceeds size limit."));
+        return Err(fatal(
+            "ContinueAsNewWorkflowExecutionCommandAttributes. Input exceeds size limit. \
+             (setting: limit.blobSize.error)",
+        ));
     }
     if !validate::memo_fits(command.memo.as_ref(), ctx.limits) {
-        return Err(fatal("ContinueAsNewWorkflowExecutionCommandAttributes. Memo exceeds size limit."));
+        return Err(fatal(
+            "ContinueAsNewWorkflowExecutionCommandAttributes. Memo exceeds size limit. \
+             (setting: limit.memoSize.error)",
+        ));
     }
     search_attributes::check_size(command.search_attributes.as_ref(), ctx.limits).map_err(|error| fatal(&error))
 }

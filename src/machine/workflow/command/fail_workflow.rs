@@ -23,7 +23,8 @@ pub(super) fn apply(
         return Err(CommandFailure::new(CAUSE, "Failure is not set on FailWorkflowExecutionCommand."));
     };
     if !validate::blob_fits(validate::encoded_len(Some(failure)), draft.ctx().limits) {
-        let message = "FailWorkflowExecutionCommandAttributes.Failure exceeds size limit.";
+        let message =
+            "FailWorkflowExecutionCommandAttributes.Failure exceeds size limit. (setting: limit.blobSize.error)";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
     let (plan, retry_state) = successor::after_failure(draft.run(&ctx.run_id), failure, draft.now());

@@ -25,14 +25,15 @@ pub(super) fn apply(
         return Err(CommandFailure::new(CAUSE, "UpsertedMemo.Fields is not set on ModifyWorkflowPropertiesCommand."));
     }
     if !validate::blob_fits(map_bytes(&upserted.fields), limits) {
-        let message = "ModifyWorkflowPropertiesCommandAttributes exceeds size limit.";
+        let message = "ModifyWorkflowPropertiesCommandAttributes exceeds size limit. (setting: limit.blobSize.error)";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
     let memo = draft.run(&ctx.run_id).fields.memo.as_ref();
     let bytes = ctx.cache.memo_bytes.get_or_insert_with(|| validate::encoded_len(memo));
     *bytes = bytes_after_upsert(*bytes, memo.map(|memo| &memo.fields), &upserted.fields);
     if *bytes > limits.memo_bytes_max {
-        let message = "ModifyWorkflowPropertiesCommandAttributes. Memo exceeds size limit.";
+        let message =
+            "ModifyWorkflowPropertiesCommandAttributes. Memo exceeds size limit. (setting: limit.memoSize.error)";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
     let event = WorkflowPropertiesModifiedEventAttributes {

@@ -30,14 +30,17 @@ pub(super) fn apply(
             CAUSE,
             format!(
                 "MarkerName on RecordMarkerCommand exceeds length limit. \
-                 MarkerName={name} Length={length} Limit={limit}"
+                 MarkerName={name} Length={length} Limit={limit} (setting: limit.maxIDLength)"
             ),
         ));
     }
     let bytes: usize =
         attributes.details.iter().map(|(key, payloads)| key.len() + validate::encoded_len(Some(payloads))).sum();
     if !validate::blob_fits(bytes, limits) {
-        return Err(CommandFailure::fatal(CAUSE, "RecordMarkerCommandAttributes.Details exceeds size limit."));
+        return Err(CommandFailure::fatal(
+            CAUSE,
+            "RecordMarkerCommandAttributes.Details exceeds size limit. (setting: limit.blobSize.error)",
+        ));
     }
     let recorded = MarkerRecordedEventAttributes {
         marker_name: name.clone(),

@@ -29,7 +29,13 @@ pub(crate) fn apply(
     check(attributes, ctx, limits.id_bytes_max).map_err(|message| CommandFailure::new(CAUSE, message))?;
     let pending = draft.run(&ctx.run_id).external_cancels.len();
     let cause = Cause::PendingRequestCancelLimitExceeded;
-    check_pending_limit(pending, limits.pending_cancels_max, "pending requests to cancel external workflows", cause)?;
+    check_pending_limit(
+        pending,
+        limits.pending_cancels_max,
+        "limit.numPendingCancelRequests.error",
+        "pending requests to cancel external workflows",
+        cause,
+    )?;
 
     let initiated = RequestCancelExternalWorkflowExecutionInitiatedEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,
@@ -73,7 +79,8 @@ fn check(
     if workflow_id.len() > limit {
         return Err(format!(
             "WorkflowId on RequestCancelExternalWorkflowExecutionCommand exceeds length limit. \
-             WorkflowId={workflow_id} Length={} Limit={limit} RunId={run_id} Namespace={namespace}",
+             WorkflowId={workflow_id} Length={} Limit={limit} RunId={run_id} Namespace={namespace} \
+             (setting: limit.maxIDLength)",
             workflow_id.len()
         ));
     }

@@ -32,11 +32,17 @@ pub(crate) fn apply(
         return Err(bad("Activity with UseCompatibleVersion cannot run on different task queue.".into()));
     }
     if !validate::payloads_fit(activity.input.as_ref(), limits) {
-        let message = "ScheduleActivityTaskCommandAttributes.Input exceeds size limit.";
+        let message = "ScheduleActivityTaskCommandAttributes.Input exceeds size limit. (setting: limit.blobSize.error)";
         return Err(CommandFailure::fatal(Cause::BadScheduleActivityAttributes, message));
     }
     let cause = Cause::PendingActivitiesLimitExceeded;
-    check_pending_limit(run.activities.len(), limits.pending_activities_max, "pending activities", cause)?;
+    check_pending_limit(
+        run.activities.len(),
+        limits.pending_activities_max,
+        "limit.numPendingActivities.error",
+        "pending activities",
+        cause,
+    )?;
     if run.activity_ids.contains(&activity.activity_id) {
         return Err(CommandFailure::new(
             Cause::ScheduleActivityDuplicateId,

@@ -36,16 +36,24 @@ pub(crate) fn apply(
     // The input of a system operation has several payloads, each of which has been checked.
     let input_bytes = validate::encoded_len(requested.input.as_ref());
     if requested.endpoint != system::ENDPOINT && !validate::blob_fits(input_bytes, limits) {
-        return Err(CommandFailure { terminate: true, ..bad_field("Input exceeds size limit") });
+        return Err(CommandFailure {
+            terminate: true,
+            ..bad_field("Input exceeds size limit (setting: limit.blobSize.error)")
+        });
     }
     let nexus_header = request::header(&requested.nexus_header, &limits.nexus).map_err(|error| match error {
         BadHeader::Disallowed(name) => bad_field(&format!("NexusHeader contains a disallowed header key: {name:?}")),
-        BadHeader::TooLarge => bad_field("NexusHeader exceeds size limit"),
+        BadHeader::TooLarge => {
+            bad_field("NexusHeader exceeds size limit (setting: component.nexusoperations.limit.header.size)")
+        }
     })?;
     let run = draft.run(&ctx.run_id);
     let limit = limits.pending_nexus_operations_max;
     if run.nexus_operations.len() >= limit {
-        let message = format!("workflow has reached the pending nexus operation limit of {limit} for this namespace");
+        let message = format!(
+            "workflow has reached the pending nexus operation limit of {limit} for this namespace \
+             (setting: component.nexusoperations.limit.operation.concurrency)"
+        );
         return Err(CommandFailure::new(Cause::PendingNexusOperationsLimitExceeded, message));
     }
     let timeouts = timeouts
@@ -84,12 +92,22 @@ fn endpoint_id(draft: &Draft<'_>, requested: &Requested) -> Result<String, Comma
 }
 
 fn check_names(requested: &Requested, limits: &NexusLimits) -> Result<(), CommandFailure> {
-    for (field, name, limit) in [
-        ("Service", &requested.service, limits.service_bytes_max),
-        ("Operation", &requested.operation, limits.operation_bytes_max),
+    for (field, name, limit, setting) in [
+        (
+            "Service",
+            &requested.service,
+            limits.service_bytes_max,
+            "component.nexusoperations.limit.service.name.length",
+        ),
+        (
+            "Operation",
+            &requested.operation,
+            limits.operation_bytes_max,
+            "component.nexusoperations.limit.operation.name.length",
+        ),
     ] {
         if name.len() > limit {
-            return Err(bad_field(&format!("{field} exceeds length limit of {limit}")));
+            return Err(bad_field(&format!("{field} exceeds length limit of {limit} (setting: {setting})")));
         }
     }
     Ok(())

@@ -34,9 +34,16 @@ pub(crate) fn apply(
         .map_err(|message| CommandFailure::new(CAUSE, message))?;
     let pending = draft.run(&ctx.run_id).external_signals.len();
     let cause = Cause::PendingSignalsLimitExceeded;
-    check_pending_limit(pending, limits.pending_signals_max, "pending signals to external workflows", cause)?;
+    check_pending_limit(
+        pending,
+        limits.pending_signals_max,
+        "limit.numPendingSignals.error",
+        "pending signals to external workflows",
+        cause,
+    )?;
     if !validate::payloads_fit(attributes.input.as_ref(), limits) {
-        let message = "SignalExternalWorkflowExecutionCommandAttributes.Input exceeds size limit.";
+        let message = "SignalExternalWorkflowExecutionCommandAttributes.Input exceeds size limit. \
+             (setting: limit.blobSize.error)";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
 
@@ -83,7 +90,8 @@ fn check(
     if workflow_id.len() > limit {
         return Err(format!(
             "WorkflowId on SignalExternalWorkflowExecutionCommand exceeds length limit. WorkflowId={workflow_id} \
-             Length={} Limit={limit} Namespace={namespace} RunId={run_id} SignalName={signal}",
+             Length={} Limit={limit} Namespace={namespace} RunId={run_id} SignalName={signal} \
+             (setting: limit.maxIDLength)",
             workflow_id.len()
         ));
     }

@@ -41,7 +41,13 @@ pub(crate) fn apply(
     check_sizes(draft, &attributes)?;
     let pending = draft.run(&ctx.run_id).children.len();
     let cause = Cause::PendingChildWorkflowsLimitExceeded;
-    check_pending_limit(pending, limits.pending_children_max, "pending child workflow executions", cause)?;
+    check_pending_limit(
+        pending,
+        limits.pending_children_max,
+        "limit.numPendingChildExecutions.error",
+        "pending child workflow executions",
+        cause,
+    )?;
 
     let mut initiated = initiated(target, ctx, attributes);
     (initiated.time_skipping_config, initiated.time_skipping_state_propagation) =
@@ -211,14 +217,14 @@ fn check_ids(workflow_id: &str, workflow_type: &str, namespace: &str, limit: usi
     if workflow_id.len() > limit {
         return Err(format!(
             "WorkflowId on StartChildWorkflowExecutionCommand exceeds length limit. WorkflowId={workflow_id} \
-             Length={} Limit={limit} WorkflowType={workflow_type} Namespace={namespace}",
+             Length={} Limit={limit} WorkflowType={workflow_type} Namespace={namespace} (setting: limit.maxIDLength)",
             workflow_id.len()
         ));
     }
     if workflow_type.len() > limit {
         return Err(format!(
             "WorkflowType on StartChildWorkflowExecutionCommand exceeds length limit. WorkflowId={workflow_id} \
-             WorkflowType={workflow_type} Length={} Limit={limit} Namespace={namespace}",
+             WorkflowType={workflow_type} Length={} Limit={limit} Namespace={namespace} (setting: limit.maxIDLength)",
             workflow_type.len()
         ));
     }
@@ -231,11 +237,13 @@ fn check_sizes(
 ) -> Result<(), CommandFailure> {
     let limits = draft.ctx().limits;
     if !validate::payloads_fit(command.input.as_ref(), limits) {
-        let message = "StartChildWorkflowExecutionCommandAttributes. Input exceeds size limit.";
+        let message =
+            "StartChildWorkflowExecutionCommandAttributes. Input exceeds size limit. (setting: limit.blobSize.error)";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
     if !validate::memo_fits(command.memo.as_ref(), limits) {
-        let message = "StartChildWorkflowExecutionCommandAttributes.Memo exceeds size limit.";
+        let message =
+            "StartChildWorkflowExecutionCommandAttributes.Memo exceeds size limit. (setting: limit.memoSize.error)";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
     validate::search_attributes::check_size(command.search_attributes.as_ref(), limits)

@@ -32,7 +32,8 @@ pub(super) fn apply(
     }
     search_attributes::check(Some(upserted), step_ctx).map_err(bad)?;
     if !validate::blob_fits(map_bytes(&upserted.indexed_fields), step_ctx.limits) {
-        let message = "UpsertWorkflowSearchAttributesCommandAttributes exceeds size limit.";
+        let message =
+            "UpsertWorkflowSearchAttributesCommandAttributes exceeds size limit. (setting: limit.blobSize.error)";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
     let known = draft.run(&ctx.run_id).fields.search_attributes.as_ref();

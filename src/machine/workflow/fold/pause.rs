@@ -30,10 +30,11 @@ pub fn paused(
 }
 
 /// Resumes the run.
-pub fn unpaused(run: &mut Run, deferred: &mut Deferred) {
+pub fn unpaused(run: &mut Run, request_id: &str, deferred: &mut Deferred) {
     run.head.status = Status::Running.into();
     run.head.pause = None;
     run.head.pause_request_id.clear();
+    run.head.unpause_request_id = request_id.into();
     deferred.pause_changed = true;
 }
 

@@ -142,11 +142,36 @@ fn add_reset_point(
 
 /// Folds a WorkflowTaskFailed event.
 pub fn failed_event(run: &mut Run, a: &WorkflowTaskFailedEventAttributes, limits: &Limits) {
-    if is_problem(a.cause()) {
-        let cause = cause_name(a.cause());
-        run.head.last_problem = format!("category=WorkflowTaskFailed,cause=WorkflowTaskFailedCause{cause}");
-    }
+    record_cause(run, a.cause());
     failed(run, a.cause(), limits);
+}
+
+/// Applies the failure of an attempt after the first, which has no event.
+pub fn retry_failed(run: &mut Run, cause: WorkflowTaskFailedCause, limits: &Limits) {
+    if lacks_cause(run) {
+        record_cause(run, cause);
+    }
+    failed(run, cause, limits);
+}
+
+/// Applies the timeout of an attempt after the first, which has no event.
+pub fn retry_timed_out(run: &mut Run, limits: &Limits) {
+    if lacks_cause(run) {
+        run.head.last_problem = TIMED_OUT.into();
+    }
+    not_completed(run, true, limits);
+}
+
+/// Returns whether the server itself failed the first attempt, which then says nothing about why the retries fail.
+fn lacks_cause(run: &Run) -> bool {
+    run.head.last_problem.ends_with("ForceCloseCommand")
+}
+
+fn record_cause(run: &mut Run, cause: WorkflowTaskFailedCause) {
+    if is_problem(cause) {
+        run.head.last_problem =
+            format!("category=WorkflowTaskFailed,cause=WorkflowTaskFailedCause{}", cause_name(cause));
+    }
 }
 
 /// Applies a workflow task failure, whether or not an event was written for it.
@@ -169,7 +194,7 @@ fn is_problem(cause: WorkflowTaskFailedCause) -> bool {
 /// Folds a WorkflowTaskTimedOut event.
 pub fn timed_out_event(run: &mut Run, a: &WorkflowTaskTimedOutEventAttributes, limits: &Limits) {
     if a.timeout_type() == TimeoutType::StartToClose {
-        run.head.last_problem = "category=WorkflowTaskTimedOut,cause=WorkflowTaskTimedOutCauseStartToClose".into();
+        run.head.last_problem = TIMED_OUT.into();
     }
     not_completed(run, a.timeout_type() != TimeoutType::ScheduleToStart, limits);
 }
@@ -195,6 +220,7 @@ pub fn not_completed(run: &mut Run, count_attempt: bool, limits: &Limits) {
     report_problems(run, limits);
 }
 
+const TIMED_OUT: &str = "category=WorkflowTaskTimedOut,cause=WorkflowTaskTimedOutCauseStartToClose";
 const REPORTED_PROBLEMS: &str = "TemporalReportedProblems";
 
 /// Sets the search attribute that shows the run's last problem, if it has had enough of them in a row.

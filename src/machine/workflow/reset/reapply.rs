@@ -118,7 +118,7 @@ pub(super) fn reapply(
             if count > limit {
                 let message = format!(
                     "the reset would reapply more than {limit} events, the limit of a history; \
-                     exclude signals from it, or reset a later run"
+                     exclude signals from it, or reset a later run (setting: limit.historyCount.error)"
                 );
                 return Err(reply::invalid_argument(message));
             }

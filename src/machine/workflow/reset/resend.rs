@@ -8,6 +8,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
 use crate::entity::draft::Draft;
+use crate::entity::isolation::{self, Access};
 use crate::entity::{Run, ids, staging};
 use crate::workflow::child;
 use crate::workflow::command::start_child;
@@ -20,13 +21,22 @@ pub(crate) fn unanswered(run: &Run) -> BTreeSet<i64> {
 
 /// Resends each pending request from the new run. A `StartChild` that is still in flight is not resent, because its
 /// reply is redirected to the new run. `staged` has the initiated events that earlier steps wrote, by ascending id.
-pub(crate) fn resend(draft: &mut Draft<'_>, run_id: &str, staged: &[HistoryEvent]) -> Result<(), Rejection> {
+///
+/// # Errors
+/// As [`isolation::check_resend`], or `ABORTED` if `staged` lacks an event.
+pub(crate) fn resend(
+    draft: &mut Draft<'_>,
+    run_id: &str,
+    staged: &[HistoryEvent],
+    access: Access,
+) -> Result<(), Rejection> {
     let (run, in_flight) = (draft.run(run_id), child::starts_of_reset_runs(draft));
     let mut pending = unanswered(run);
     pending.retain(|id| !run.children.contains(id) || !in_flight.contains(id));
     for id in pending {
         let earlier = || staged.get(staged.binary_search_by_key(&id, |event| event.event_id).ok()?);
         let event = draft.new_event(run_id, id).or_else(earlier).cloned().ok_or_else(staging::gone)?;
+        isolation::check_resend(draft, run_id, &event, access)?;
         let sender = || Some(RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() });
         match &event.attributes {
             Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(a)) => {

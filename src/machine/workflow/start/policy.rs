@@ -92,7 +92,8 @@ fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Resu
     }
     let (workflow_id, elapsed) = (&draft.id().encoded_id, elapsed / NANOS_PER_MS);
     Err(reply::busy_workflow(format!(
-        "Too many {what} for workflow {workflow_id}. Time since last start: {elapsed} ms"
+        "Too many {what} for workflow {workflow_id}. Time since last start: {elapsed} ms \
+         (setting: history.workflowIdReuseMinimalInterval)"
     )))
 }
 

@@ -77,14 +77,20 @@ pub(super) fn admit(
 fn check_limits(run: &Run, request: &Request, limits: &Limits) -> Result<(), Rejection> {
     let limit = limits.updates_in_flight_max;
     if limit > 0 && in_flight(run) >= limit {
-        let text = format!("limit on number of concurrent in-flight updates has been reached ({limit})");
+        let text = format!(
+            "limit on number of concurrent in-flight updates has been reached ({limit}) \
+             (setting: history.maxInFlightUpdates)"
+        );
         return Err(too_many(text));
     }
     check_total(run, limits)?;
     let limit = limits.updates_in_flight_bytes_max;
     let bytes = run.admitted.iter().map(|update| update.id.len() + update.request.encoded_len()).sum::<usize>();
     if limit > 0 && bytes + request.encoded_len() >= limit {
-        let text = format!("limit on total payload size of in-flight updates has been reached ({limit} bytes)");
+        let text = format!(
+            "limit on total payload size of in-flight updates has been reached ({limit} bytes) \
+             (setting: history.maxInFlightUpdatePayloads)"
+        );
         return Err(too_many(text));
     }
     Ok(())
@@ -103,7 +109,7 @@ pub(super) fn check_total(run: &Run, limits: &Limits) -> Result<(), Rejection> {
         "The limit on the total number of distinct updates in this workflow has been reached ({limit}). Make sure any \
          duplicate updates share an Update ID so the server can deduplicate them, and consider rejecting updates that \
          you aren't going to process. You can also Continue-as-New to avoid this; we recommend you check \
-         Continue-as-New Suggested in your Workflow."
+         Continue-as-New Suggested in your Workflow. (setting: history.maxTotalUpdates)"
     )))
 }
 

@@ -99,7 +99,10 @@ fn read(message: &ProtocolMessage, draft: &Draft<'_>) -> Result<Body, CommandFai
         return Err(unidentified(&format!("failed to extract protocol type: no . found in {name:?}")));
     };
     if !validate::blob_fits(body.encoded_len(), draft.ctx().limits) {
-        return Err(CommandFailure::fatal(CAUSE, format!("Message type {name} exceeds size limit.")));
+        return Err(CommandFailure::fatal(
+            CAUSE,
+            format!("Message type {name} exceeds size limit. (setting: limit.blobSize.error)"),
+        ));
     }
     if protocol != PROTOCOL {
         return Err(bad(format!("unsupported protocol type {protocol}")));

@@ -77,7 +77,8 @@ fn take_page(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &Request)
             draft.finish(reply::of(Kind::WorkflowTaskCompleted(kept.into())))
         }
         Ok(None) => {
-            let message = "workflow task completion buffer size exceeds the per-workflow limit";
+            let message = "workflow task completion buffer size exceeds the per-workflow limit \
+                 (setting: history.workflowTaskCompletionBufferSizeLimit)";
             fail(draft, token, request, &task, &CommandFailure::fatal(Cause::RequestTooLarge, message))
         }
         Err(rejection) => draft.reject(rejection),
@@ -190,7 +191,7 @@ fn check_build_names(request: &Request, limits: &Limits) -> Result<(), String> {
 fn heartbeat_limit_exceeded(draft: &Draft<'_>, task: &record::WorkflowTask) -> bool {
     let limit = draft.ctx().limits.workflow_task_heartbeat_ms_max.saturating_mul(NANOS_PER_MS);
     let original = task.original_scheduled_time.as_ref().map_or(0, nanos);
-    original > 0 && draft.now() > original.saturating_add(limit)
+    original > 0 && draft.now() > original.saturating_add(limit) && draft.ctx().timeouts_postponed_until().is_none()
 }
 
 /// Times out a task that exceeded the heartbeat limit, and schedules the next one on the queue that the worker chose.
@@ -204,7 +205,8 @@ fn heartbeat_timeout(mut draft: Draft<'_>, run_id: &str, request: &Request) -> S
     if returns_next_task(&draft, run_id, request) {
         start::start_now(&mut draft, run_id, worker(request));
     }
-    let failed = Some(reply::not_found("workflow task heartbeat timeout"));
+    let failed =
+        Some(reply::not_found("workflow task heartbeat timeout (setting: history.workflowTaskHeartbeatTimeout)"));
     let completed = WorkflowTaskCompleted { failed, another_task: true, run_id: run_id.into(), ..Default::default() };
     draft.finish(reply::of(Kind::WorkflowTaskCompleted(completed.into())))
 }

@@ -53,7 +53,7 @@ pub(crate) fn start_to_close(draft: &mut Draft<'_>, run_id: &str) {
     }
     if task.attempt > 1 {
         let limits = draft.ctx().limits;
-        fold::workflow_task::not_completed(draft.run_mut(run_id), true, limits);
+        fold::workflow_task::retry_timed_out(draft.run_mut(run_id), limits);
         return;
     }
     let attributes = WorkflowTaskTimedOutEventAttributes {

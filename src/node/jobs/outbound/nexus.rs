@@ -18,7 +18,7 @@ mod system;
 
 use std::time::Duration;
 
-use bristlecone_engine::metadata::{MetaView, endpoints};
+use bristlecone_engine::metadata::{MetaView, endpoints, grace};
 use bristlecone_engine::nexus::{self, CallError, CompletionToken, ErrorType, HandlerError, Reply, client, header};
 use bristlecone_machine::Limits;
 use bristlecone_machine::entity::calls::CallKind;
@@ -51,6 +51,8 @@ struct Attempt<'a> {
     limits: &'a Limits,
     /// When the attempt began, in the run's virtual time.
     now: UnixNanos,
+    /// The rest of the grace period after a hold, in nanoseconds, or 0. The operation does not time out within it.
+    grace_left: i64,
 }
 
 /// Makes the attempt, and returns the input that records its result.
@@ -62,7 +64,9 @@ pub async fn attempt(call: &mut Call<'_>) -> Result<Attempted, Skipped> {
     let ctx = &call.services.ctx;
     let settings = ctx.dynamic.for_destination(&call.entity.namespace, &call.key.destination);
     let (attempt, now) = (loaded.attempt, ctx.time().saturating_add(loaded.time_offset));
-    let report = Attempt { call, loaded, limits: &settings.core, now }.perform().await?;
+    let postponed = grace::timeouts_postponed_until(&ctx.metadata.view(), &call.entity.namespace_id, ctx.time());
+    let grace_left = postponed.map_or(0, |until| until.saturating_sub(ctx.time()).max(0));
+    let report = Attempt { call, loaded, limits: &settings.core, now, grace_left }.perform().await?;
     let result = NexusCallResult {
         run_id: call.key.run_id.clone(),
         scheduled_event_id: call.key.number,
@@ -83,7 +87,7 @@ impl Attempt<'_> {
         let (operation, limits) = (&self.loaded.operation, &self.limits.nexus);
         let mut timeout = limits.request_ms.saturating_mul(NANOS_PER_MS);
         if let Some((expiration, timeout_type)) = machine::next_timeout(operation) {
-            let left = expiration.saturating_sub(self.now);
+            let left = expiration.saturating_sub(self.now).max(self.grace_left);
             if left < limits.request_ms_min.saturating_mul(NANOS_PER_MS).max(1) {
                 return Ok(Report::out_of_time(timeout_type));
             }
@@ -123,8 +127,9 @@ impl Attempt<'_> {
         let by_id = view.endpoints().get(&operation.endpoint_id).map(AsRef::as_ref);
         let unknown = || HandlerError::new(ErrorType::NotFound, "endpoint not registered");
         let endpoint = by_id.or_else(|| endpoints::find(view, &operation.endpoint)).ok_or_else(unknown)?;
-        // An operation that has started can still be cancelled.
-        if self.call.key.kind == CallKind::NexusStart && !endpoints::allows(view, &endpoint.id, &caller.namespace_id) {
+        // An operation that has started can still be cancelled. An imported history only claims that it has.
+        let was_allowed = self.call.key.kind == CallKind::NexusCancel && !self.loaded.is_imported;
+        if !was_allowed && !endpoints::allows(view, &endpoint.id, &caller.namespace_id) {
             let message = format!("namespace {} may not call endpoint {}", caller.namespace, operation.endpoint);
             return Err(HandlerError::new(ErrorType::Unauthorized, message));
         }
@@ -138,6 +143,7 @@ impl Attempt<'_> {
         let is_start = self.call.key.kind == CallKind::NexusStart;
         let variant = if is_start {
             if let Some(timeout) = operation_timeout(operation, self.now) {
+                let timeout = timeout.max(Duration::from_nanos(self.grace_left.unsigned_abs()));
                 header.entry(header::OPERATION_TIMEOUT.into()).or_insert_with(|| header::format_duration(timeout));
             }
             Variant::StartOperation(StartOperationRequest {

@@ -103,7 +103,8 @@ impl Reconciliation<'_> {
         let known = parent.as_ref().and_then(|parent| {
             let child = parent.children.get(&initiated_event_id)?;
             let is_same = child.first_run_id.is_empty() || child.first_run_id == run.started.first_execution_run_id;
-            (is_same && child.workflow_id == entity.id.encoded_id).then_some((parent, child))
+            let has_its_id = child.namespace_id == entity.id.namespace_id && child.workflow_id == entity.id.encoded_id;
+            (is_same && has_its_id).then_some((parent, child))
         });
         if let Some((parent, child)) = known {
             return self.resend_to_child(&parent_id, parent, child, &entity.id, run);

@@ -142,7 +142,8 @@ impl Reconciliation<'_> {
         delivered.into_values().collect()
     }
 
-    /// Rebuilds the message that `event` initiated, if it initiated one. Also returns the event's id.
+    /// Rebuilds the message that `event` initiated, if it initiated one. Also returns the event's id. An imported
+    /// history sends nothing to another namespace (`src/machine/entity/isolation.rs`).
     fn initiated(&self, id: &EntityId, run: &Run, event: HistoryEvent) -> Option<(i64, Delivered)> {
         let (initiated, initiated_event_id) = (time(&event), event.event_id);
         let sender = || Some(RunRef { entity: Some(id.clone()), run_id: run.id.clone() });
@@ -175,6 +176,9 @@ impl Reconciliation<'_> {
             }
             _ => return None,
         };
+        if run.head.has_imported_events() && target.namespace_id != id.namespace_id {
+            return None;
+        }
         let confirmed = run.head.close_time.as_ref().map_or(initiated, |closed| run.real_time(nanos(closed)).0);
         Some((initiated_event_id, Delivered { target, message, initiated, confirmed }))
     }

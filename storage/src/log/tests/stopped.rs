@@ -165,3 +165,33 @@ fn no_callback_runs_before_the_hook_finishes() {
     assert!(!raced_rx.recv().unwrap(), "a callback ran before the hook finished");
     runtime.block_on(log.close());
 }
+
+/// The first process may have left a segment or the watermark with a name or a first batch that is not durable.
+#[test]
+fn a_power_loss_after_the_recovery_from_any_earlier_fault_loses_nothing() {
+    for (seed, changes) in (0..8).flat_map(|seed| (0..36).map(move |changes| (seed, changes))) {
+        run(async {
+            let (vfs, sessions) = (ModelVfs::new(seed * 100 + changes), Sessions::default());
+            let fill = async |log: &Log, group| {
+                for index in 1..4 {
+                    done(|done| log.append(group, entries(1, index..index + 1, 25_000), done)).await?;
+                }
+                Ok::<_, LogError>(())
+            };
+            vfs.cut_power_after(changes);
+            if let Ok(log) = open(&vfs, SMALL, &sessions).await {
+                drop(fill(&log, 1).await);
+            }
+            if seed % 2 == 0 {
+                vfs.kill();
+            } else {
+                vfs.crash();
+            }
+            let log = open(&vfs, SMALL, &sessions).await.unwrap();
+            done(|done| log.append(2, entries(1, 1..2, 25_000), done)).await.unwrap();
+            let seen = read_all(&log).unwrap();
+            vfs.crash();
+            assert_eq!(read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), seen);
+        });
+    }
+}

@@ -135,6 +135,11 @@ pub fn quarantined(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x24).range()
 }
 
+/// Returns the range of a namespace's rows in a slot's quarantine index.
+pub fn quarantined_of(slot: Slot, namespace_id: &str) -> KeyRange {
+    Prefix::new(slot, 0x24).with(&Id::new(namespace_id)).range()
+}
+
 /// Returns the range of all runs in a slot that are due for archival.
 pub fn archive_due(slot: Slot) -> KeyRange {
     table(slot, 0x25)

@@ -718,3 +718,21 @@ fn the_parts_of_a_scrub_cover_every_key() {
         assert_eq!(KeyRange::new(parts[0].start.clone(), parts[count - 1].end.clone()), KeyRange::all());
     }
 }
+
+#[test]
+fn a_load_an_ingest_and_a_reclaim_make_earlier_writes_durable() {
+    let put = |key: &[u8]| batch(|rows| rows.put(key, b"1"));
+    let mut subject = DiskSubject::new();
+    for operation in ["load", "ingest", "reclaim"] {
+        let (store, staging) = (subject.rocks(), subject.directory.path().join("staged.sst"));
+        store.write(&[put(operation.as_bytes())]).unwrap();
+        match operation {
+            "load" => store.load(&[put(b"zz")], &staging).unwrap(),
+            "ingest" => store.ingest(&[], &put(b"extra")).unwrap(),
+            _ => store.reclaim(&keys::slot_range(1, 2)).unwrap(),
+        }
+        let expected = rows(store).unwrap();
+        subject.crash();
+        assert_eq!(rows(subject.rocks()).unwrap(), expected, "{operation}");
+    }
+}

@@ -10,12 +10,14 @@ import { button, notice } from './widgets.js';
  * @typedef {Object} Field
  * @property {string} name the key of its value
  * @property {string} label
- * @property {'text'|'password'|'number'|'datetime-local'|'textarea'|'select'|'checkbox'|'file'} [type]
+ * @property {'text'|'password'|'number'|'datetime-local'|'time'|'textarea'|'select'|'checkbox'|'toggles'|'file'} [type]
+ *   the value of `toggles` lists the chosen options, with commas
  * @property {string|number|boolean} [value] the initial value
  * @property {(string|{value: string, label: string})[]} [options] the choices of a select, or suggestions for text
  * @property {boolean} [required]
  * @property {string} [placeholder]
  * @property {Child} [help]
+ * @property {Child} [after] shown on a line of its own after the field
  * @property {string} [section] the title of a collapsed group at the end of the form. Its fields must be optional
  * @property {(values: Object) => boolean} [shownIf] whether the field applies, given the form's values
  * @property {boolean} [half] whether it shares its line with a neighbor, in a wide dialog
@@ -54,7 +56,8 @@ export function dialog({ title, wide = false }, ...children) {
 /**
  * Opens a form. `submit(values)` runs while the dialog is open: if it throws, the error is shown and the input stays.
  * @param {{title: string, message?: Child, fields?: Field[], submitLabel?: string, cancelLabel?: string,
- *   danger?: boolean, wide?: boolean, submit?: (values: Object) => unknown}} options
+ *   danger?: boolean, wide?: boolean, submit?: (values: Object) => unknown, watch?: (values: Object) => void}} options
+ *   `watch` is called with the initial values, and after each change
  * @returns {Promise<*>} the result of `submit`, or the values if it has none; `null` if the user cancelled
  */
 export function formDialog(options) {
@@ -65,8 +68,12 @@ export function formDialog(options) {
   const cancel = button(cancelLabel, { autofocus: fields.length === 0, onclick: () => element.close() });
   const form = h('form', { class: 'stack' }, message && h('div', null, message), fieldGroups(fields), problem,
     h('footer', null, cancel, accept));
-  showApplicable(form, fields);
-  form.addEventListener('input', () => showApplicable(form, fields));
+  const changed = () => {
+    showApplicable(form, fields);
+    options.watch?.(formValues(form, fields));
+  };
+  changed();
+  form.addEventListener('input', changed);
   const element = dialog({ title, wide }, form);
   return new Promise((resolve) => {
     element.addEventListener('close', () => accept.ariaBusy || resolve(null));
@@ -99,6 +106,7 @@ export async function confirm({ confirmLabel = 'Confirm', action, ...options }) 
 
 /** Returns a labelled form control. @param {Field} options */
 export function field({ name, label, type = 'text', value, options = [], help, section, shownIf, half, ...props }) {
+  if (type === 'toggles') return toggles(name, label, value, options);
   const id = `field-${nextId++}`;
   const common = { ...props, id, name, 'aria-describedby': help ? `${id}-help` : null };
   return h('div', { class: ['field', type === 'checkbox' && 'inline', half && 'half'] },
@@ -125,18 +133,26 @@ export function explainConflict(error) {
 function fieldGroups(fields) {
   const groups = Map.groupBy(fields, ({ section }) => section || '');
   return [...groups].sort(([a], [b]) => Number(Boolean(a)) - Number(Boolean(b))).map(([section, members]) => {
-    const group = h('div', { class: 'fields' }, members.map(field));
+    const group = h('div', { class: 'fields' }, members.map(({ after, ...member }) => [field(member), after]));
     return section ? h('details', null, h('summary', null, section), group) : group;
   });
 }
 
-function showApplicable(form, fields) {
+/** Hides the fields of a form whose `shownIf` is false. */
+export function showApplicable(form, fields) {
   for (const { name, shownIf } of fields.filter((at) => at.shownIf)) {
     const input = form.elements.namedItem(name);
     // The browser does not validate a disabled control.
     input.disabled = !shownIf(formValues(form, fields));
     input.closest('.field').hidden = input.disabled;
   }
+}
+
+function toggles(name, label, value, options) {
+  const chosen = String(value ?? '').split(',');
+  const toggle = (at) => h('label', null,
+    h('input', { type: 'checkbox', value: at.value, checked: chosen.includes(at.value) }), at.label);
+  return h('fieldset', { class: 'field toggles', name }, h('legend', null, label), options.map(toggle));
 }
 
 function control(type, props, value, choices) {
@@ -152,6 +168,7 @@ function control(type, props, value, choices) {
 function formValues(form, fields) {
   return Object.fromEntries(fields.map(({ name, type }) => {
     const input = form.elements.namedItem(name);
+    if (type === 'toggles') return [name, [...input.querySelectorAll(':checked')].map((box) => box.value).join()];
     return [name, type === 'checkbox' ? input.checked : input.value];
   }));
 }

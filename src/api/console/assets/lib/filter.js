@@ -1,6 +1,7 @@
-// Combines and completes queries in the filter language (docs/use/search.md). Only the server decides what is valid.
+// Combines and completes queries in the filter language (docs/use/search.md). Only the server parses them: the
+// tokens here serve only to suggest the next word.
 
-import { serverNow } from './api.js';
+import { rpc, serverNow } from './api.js';
 import { quote } from './format.js';
 
 // Comments, quoted text (possibly unterminated), words, operators, and any other character.
@@ -22,17 +23,28 @@ export const STATUSES = [
   'Running', 'Completed', 'Failed', 'TimedOut', 'Terminated', 'Canceled', 'ContinuedAsNew', 'Paused',
 ];
 
-/** Splits a query into its `condition` and its `order` clause, without comments. Either may be empty. */
-export function splitQuery(query) {
-  const plain = query.replace(TOKEN, (token, comment) => (comment || token === ';' ? ' ' : token));
-  const order = tokenize(plain).find(({ text }) => text.toUpperCase() === 'ORDER')?.start ?? plain.length;
-  return { condition: plain.slice(0, order).trim(), order: plain.slice(order).trim() };
+/** @typedef {{condition: string, rest: string, sortedBy?: string, isDescending?: boolean}} Clauses */
+
+const EMPTY = { condition: '', rest: '' };
+/** The latest result, because a list asks again at each refresh. */
+let parsed = { query: '', clauses: EMPTY };
+
+/**
+ * Has the server split a query into its clauses. Throws an `ApiError` if it is malformed.
+ * @returns {Promise<Clauses>}
+ */
+export async function parseFilter(namespace, query, options = {}) {
+  if (query === '') return EMPTY;
+  if (query !== parsed.query) {
+    parsed = { query, clauses: { ...EMPTY, ...(await rpc('ParseFilter', { namespace, query }, options)) } };
+  }
+  return parsed.clauses;
 }
 
-/** Returns `query`, restricted to the records that also match `extra`. */
-export function narrow(query, extra) {
-  const { condition, order } = splitQuery(query);
-  return [condition && `(${condition}) AND`, extra, order].filter(Boolean).join(' ');
+/** Returns `query`, restricted to the records that also match `extra`. Throws like `parseFilter`. */
+export async function narrow(namespace, query, extra, options = {}) {
+  const { condition, rest } = await parseFilter(namespace, query, options);
+  return [condition && `(${condition}) AND`, extra, rest].filter(Boolean).join(' ');
 }
 
 /**

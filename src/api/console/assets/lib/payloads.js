@@ -5,11 +5,16 @@
 
 import { session } from './api.js';
 import { applyCodec } from './codec.js';
+import { dialog } from './dialogs.js';
 import { h, replace } from './dom.js';
 import { formatBytes, truncate } from './format.js';
-import { button, copyButton, none } from './widgets.js';
+import { button, copyButton, download, none } from './widgets.js';
 
 /** @import { Message } from './api.js' */
+/** @import { Field } from './dialogs.js' */
+/** @import { Child } from './dom.js' */
+
+/** @typedef {{encoding?: string, messageType?: string}} Format The values of `formatFields`. */
 
 // A page waits for its labels, so a codec server that hangs gets little time, and is then left alone for a while.
 const LABELS_TIMEOUT_MS = 3000;
@@ -17,6 +22,9 @@ const LABELS_PAUSE_MS = 15_000;
 // Longer text is shown on request, and is not indented.
 const SHOWN_CHARS_MAX = 20_000;
 const INDENTED_CHARS_MAX = 500_000;
+// A longer payload has a text view, even without a line break.
+const SHORT_CHARS_MAX = 2000;
+const PROTOBUF = 'json/protobuf';
 
 let labelsPausedUntil = 0;
 /** The labels that the codec server has changed. */
@@ -119,15 +127,49 @@ export function jsonPayload(text) {
 }
 
 /**
+ * Returns the form fields that choose how input is encoded.
+ * @param {string[]} [types] the message type of each argument, which is empty for plain JSON
+ * @returns {Field[]}
+ */
+export function formatFields(types = []) {
+  const isProtobuf = types.some(Boolean);
+  const options = [{ value: 'json/plain', label: 'JSON' }, { value: PROTOBUF, label: 'Protobuf, as JSON' }];
+  return [
+    { name: 'encoding', label: 'Encoding', type: 'select', options, value: isProtobuf ? PROTOBUF : 'json/plain' },
+    {
+      name: 'messageType', label: 'Message type', value: isProtobuf ? types.join(', ') : '', required: true,
+      placeholder: 'shop.v1.Order', shownIf: ({ encoding }) => encoding === PROTOBUF,
+      help: 'For several arguments, separate their types with commas. An argument with an empty type is plain JSON.',
+    },
+  ];
+}
+
+/**
+ * Returns `json/plain` payloads in the chosen format. Throws an `Error` unless there is a type for each.
+ * @param {Message[]} payloads
+ * @param {Format} format
+ */
+export function withFormat(payloads, { encoding, messageType = '' }) {
+  if (encoding !== PROTOBUF || payloads.length === 0) return payloads;
+  const types = messageType.split(',').map((type) => type.trim());
+  if (types.length !== payloads.length || !types.some(Boolean)) {
+    throw new Error(`Give one message type for each argument. The input has ${payloads.length}.`);
+  }
+  const metadata = (type) => ({ encoding: toBase64(PROTOBUF), messageType: toBase64(type) });
+  return payloads.map((payload, index) => (types[index] ? { ...payload, metadata: metadata(types[index]) } : payload));
+}
+
+/**
  * Turns a form's input into a `Payloads` message, or `undefined` if it is blank. The input is one JSON value, or one
  * value per line for several arguments.
  * @param {string} text
  * @param {{namespace: string, signal?: AbortSignal}} options
+ * @param {Format} [format]
  * @throws {Error} if the input is not JSON, or the codec server fails
  */
-export async function encodeInput(text, { namespace, signal }) {
+export async function encodeInput(text, { namespace, signal }, format = {}) {
   if (text.trim() === '') return undefined;
-  return { payloads: await applyCodec('encode', parseArguments(text), { namespace, signal }) };
+  return { payloads: await applyCodec('encode', withFormat(parseArguments(text), format), { namespace, signal }) };
 }
 
 /**
@@ -150,9 +192,9 @@ export function payloadsView(value, options) {
 /**
  * Returns preformatted text with a copy button. Long text is cut until the user asks for all of it.
  * @param {string} text
- * @param {{caption?: string|null}} [options]
+ * @param {{caption?: string|null, actions?: Child}} [options]
  */
-export function codeBlock(text, { caption } = {}) {
+export function codeBlock(text, { caption, actions } = {}) {
   const isLong = text.length > SHOWN_CHARS_MAX;
   const code = h('pre', { tabindex: 0 }, truncate(text, SHOWN_CHARS_MAX));
   const showAll = (event) => {
@@ -160,7 +202,7 @@ export function codeBlock(text, { caption } = {}) {
     event.currentTarget.remove();
   };
   return h('div', { class: 'code-block', key: isLong ? text : null, keep: isLong },
-    caption && h('div', { class: 'hint' }, caption), code, copyButton(text),
+    caption && h('div', { class: 'hint' }, caption), actions, code, copyButton(text),
     isLong && button('Show all', { small: true, onclick: showAll }));
 }
 
@@ -184,7 +226,35 @@ function payloadBlock(payload) {
   const details = [encoding, messageType, formatBytes(size), kind === 'binary' && 'shown as base64'];
   const isPlain = encoding === 'json/plain' && kind === 'json';
   const caption = isPlain || kind === 'null' ? null : truncate(details.filter(Boolean).join(' · '), 300);
-  return codeBlock(kind === 'json' ? prettyJson(text) : text, { caption });
+  const hasTextView = kind !== 'binary' && (text.length > SHORT_CHARS_MAX || (kind === 'json' && text.includes('\\n')));
+  const onclick = () => showText(kind === 'json' ? readable(text) : text);
+  const actions = hasTextView && button('View as text', { small: true, onclick });
+  return codeBlock(kind === 'json' ? prettyJson(text) : text, { caption, actions });
+}
+
+/** Shows all of a text, in a dialog that is its only scroll area. */
+function showText(text) {
+  const save = button('Download', { icon: 'download', onclick: () => download('payload.txt', text, 'text/plain') });
+  dialog({ title: 'Payload as text', wide: true },
+    h('div', { class: 'stack' }, h('div', { class: 'row' }, save, copyButton(text)),
+      h('pre', { class: 'text-view' }, text)));
+}
+
+/** Returns JSON text as one `path: value` for each value in it, with strings unescaped and numbers exact. */
+function readable(json) {
+  const lines = (value, path) => {
+    const entries = value instanceof Object ? Object.entries(value) : [];
+    if (entries.length > 0) return entries.flatMap(([name, inner]) => lines(inner, path ? `${path}.${name}` : name));
+    const text = typeof value === 'string' ? value : JSON.stringify(value);
+    if (!path) return [text];
+    return [text.includes('\n') ? `${path}:\n${text}\n` : `${path}: ${text}`];
+  };
+  try {
+    const exact = (_, value, context) => (typeof value === 'number' ? context?.source ?? value : value);
+    return lines(JSON.parse(json, exact), '').join('\n');
+  } catch {
+    return json;
+  }
 }
 
 /** Returns the payloads of one JSON value, or of one value per line. Throws an `Error` if the text is neither. */

@@ -9,8 +9,9 @@ import { icon } from './icons.js';
 /** @typedef {'neutral'|'info'|'success'|'warning'|'danger'|'accent'} Tone */
 
 /**
- * @typedef {{title: Child, cell: (row) => Child, class?: string, heading?: () => Child, sort?: string}} Column
- * `class` may be `numeric` or `nowrap`. `heading()` is shown in place of the title, and `sort` is the value of
+ * @typedef {{title: Child, cell: (row) => Child, class?: string, heading?: () => Child,
+ *   sort?: () => string|false}} Column
+ * `class` may be `numeric` or `nowrap`. `heading()` is shown in place of the title, and `sort()` is the value of
  * `aria-sort`.
  */
 
@@ -68,9 +69,13 @@ export function card({ title, subtitle, actions, flush = false }, ...children) {
  */
 export function table({ label, columns, rows, key, empty = 'None' }) {
   if (rows.length === 0) return typeof empty === 'string' ? h('p', { class: 'table-empty' }, empty) : empty;
-  const cells = (row) => columns.map((column) => h('td', { class: column.class }, column.cell(row) ?? none()));
-  const heading = (at) => h('th', { scope: 'col', class: at.class, 'aria-sort': at.sort }, at.heading?.() ?? at.title);
-  return h('div', { class: 'table-scroll' }, h('table', { 'aria-label': label },
+  // On a phone, each row becomes a block in which the cells carry their titles.
+  const titles = columns.map(({ title }) => (typeof title === 'string' ? title : null));
+  const cells = (row) => columns.map((column, index) =>
+    h('td', { class: column.class, 'data-title': titles[index] }, column.cell(row) ?? none()));
+  const heading = (at) =>
+    h('th', { scope: 'col', class: at.class, 'aria-sort': at.sort?.() || null }, at.heading?.() ?? at.title);
+  return h('div', { class: 'table-scroll stacks' }, h('table', { 'aria-label': label },
     h('thead', null, h('tr', null, columns.map(heading))),
     h('tbody', null, rows.map((row) => h('tr', { key: key?.(row) }, cells(row))))));
 }

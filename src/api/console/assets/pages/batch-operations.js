@@ -2,7 +2,8 @@
 
 import { denied, identity, rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
-import { enumName, formatCount } from '../lib/format.js';
+import { narrow } from '../lib/filter.js';
+import { enumName, formatCount, plural, quote } from '../lib/format.js';
 import { codeBlock, payloadValue } from '../lib/payloads.js';
 import { href } from '../lib/router.js';
 import {
@@ -12,17 +13,24 @@ import { elapsed } from './list/cells.js';
 import { PAGE_SIZE, pagedTable } from './list/paged.js';
 
 const RUNNING = 'BATCH_OPERATION_STATE_RUNNING';
+/** The operations that are meant to get stuck runs going again. */
+const REMEDIES = /_(RESET_WORKFLOW|RESET_ACTIVITY|UNPAUSE_ACTIVITY|OPTIONS)$/;
 
 /** Renders the list, or one job if the path names it. */
 export function render(root, { params: { namespace, jobId }, signal }) {
   const link = (...rest) => href('namespaces', namespace, 'batch-operations', ...rest);
   if (!jobId) return replace(root, pageHeader({ title: 'Batch operations' }), list(namespace, link, signal));
   const body = h('div', { class: 'stack' });
-  replace(root, pageHeader({ title: jobId, crumbs: [{ label: 'Batch operations', href: link() }] }), body);
+  const outcome = h('div', { hidden: true });
+  replace(root, pageHeader({ title: jobId, crumbs: [{ label: 'Batch operations', href: link() }] }),
+    h('div', { class: 'stack' }, outcome, body));
   let hasEnded = false;
   const load = async () => {
     const job = await rpc('DescribeBatchOperation', { namespace, jobId }, { signal });
     const details = await loadDetails(namespace, job, signal);
+    if (!hasEnded && job.state !== RUNNING && job.completeOperationCount && REMEDIES.test(job.operationType)) {
+      watchStuckRuns(outcome, namespace, job, signal);
+    }
     hasEnded = job.state !== RUNNING;
     return { ...job, ...details };
   };
@@ -30,20 +38,41 @@ export function render(root, { params: { namespace, jobId }, signal }) {
   live(body, { load, view, ms: 1000, paused: () => hasEnded, signal });
 }
 
-/** Returns a job's first `failures`, and why it `ended` early. Both are only in the workflow that runs the job. */
-async function loadDetails(namespace, { jobId, state, failureOperationCount }, signal) {
+/** Keeps counting the job's workflows that are stuck, because a run takes three failures to get stuck again. */
+function watchStuckRuns(target, namespace, job, signal) {
+  const conditions = [
+    'BristleconeStuck IS NOT NULL',
+    job.executions && `WorkflowId IN (${job.executions.map(({ businessId }) => quote(businessId)).join(', ')})`,
+    // A reset starts a new run. The margin allows for the clocks of other nodes.
+    job.operationType.endsWith('RESET_WORKFLOW') &&
+      `StartTime > ${quote(new Date(Date.parse(job.startTime) - 500).toISOString())}`,
+  ].filter(Boolean).join(' AND ');
+  const load = async () => {
+    const query = await narrow(namespace, job.executions ? '' : job.query, conditions, { signal });
+    return rpc('CountWorkflowExecutions', { namespace, query }, { signal });
+  };
+  const view = ({ count }) => (count
+    ? notice('danger', h('strong', null, `${plural(count, 'workflow is', 'workflows are')} stuck again. `),
+      h('a', { href: href('namespaces', namespace, 'attention') }, 'See why'))
+    : notice('info', 'No workflow is stuck again so far. That takes three failures, so it can show a minute later.'));
+  target.hidden = false;
+  live(target, { load, view, signal, isSearch: true });
+}
+
+/** Returns a job's first `failures`, its `skipped` count and why it `ended` early, from the workflow that runs it. */
+async function loadDetails(namespace, { jobId, state }, signal) {
   const execution = { workflowId: jobId };
   const call = (method, request) => rpc(method, { namespace, execution, ...request }, { signal });
   const isCompleted = state.endsWith('_COMPLETED');
-  if (!failureOperationCount && (isCompleted || state === RUNNING)) return {};
   const filter = { historyEventFilterType: 'HISTORY_EVENT_FILTER_TYPE_CLOSE_EVENT' };
   const close = state === RUNNING ? {} : (await call('GetWorkflowExecutionHistory', filter)).history.events[0];
   const progress = isCompleted ? close.workflowExecutionCompletedEventAttributes.result
     : (await call('DescribeWorkflowExecution')).pendingActivities?.[0]?.heartbeatDetails;
   const stopped = close.workflowExecutionTerminatedEventAttributes;
   const failure = close.workflowExecutionFailedEventAttributes?.failure;
+  const { Failures: failures, SkippedCount: skipped = 0 } = payloadValue(progress?.payloads?.[0]) ?? {};
   return {
-    failures: payloadValue(progress?.payloads?.[0])?.Failures,
+    failures, skipped,
     ended: (stopped && `The job was stopped: ${stopped.reason}`) || (failure && `The job failed: ${failure.message}`),
   };
 }
@@ -77,7 +106,8 @@ function jobView(namespace, job, refresh) {
     job.ended && notice('warning', job.ended),
     stats([
       { label: 'Total', value: formatCount(job.totalOperationCount) },
-      { label: 'Succeeded', value: formatCount(job.completeOperationCount) },
+      { label: 'Succeeded', value: formatCount(Math.max(done - failed - job.skipped, 0)) },
+      ...(job.skipped ? [{ label: 'Skipped', value: formatCount(job.skipped), hint: 'closed or changed' }] : []),
       { label: 'Failed', value: formatCount(failed), tone: failed > 0 && 'danger' },
     ]),
     isRunning && h('progress', { key: done, 'aria-label': 'Progress', max: job.totalOperationCount ?? 1, value: done }),

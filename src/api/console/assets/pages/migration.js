@@ -16,7 +16,7 @@ const FINDINGS = {
 /** Returns the namespace's `MigrationStatus`, or `null` if it has none or the user may not see it. */
 export async function loadMigration(namespace, signal) {
   if (!can(CLUSTER, 'read')) return null;
-  const { migrations = [] } = await rpc('ListMigrations', { namespace }, { signal }).catch(() => ({}));
+  const { migrations = [] } = await rpc('ListMigrations', { namespace }, { signal });
   return migrations[0] ?? null;
 }
 
@@ -65,6 +65,6 @@ function actions(namespace, phase, refresh) {
     phase === 'COPYING' && step('Cut over', 'CutOverMigration', 'This cluster takes the namespace over, and writes '
       + 'wait for up to 5 seconds. All clients and workers must use this cluster’s address by now.', true),
     [...IMPORTING, ...EXPORTING].includes(phase) && step('Abort', 'AbortMigration',
-      'The copy is deleted, and the namespace stays with the cluster that owns it now.', true),
+      `The copy is deleted, and namespace ${namespace} stays with the cluster that owns it now.`, true),
   ];
 }

@@ -4,10 +4,10 @@ import { rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
 import { enumName, formatBytes, formatCount } from '../lib/format.js';
 import { href } from '../lib/router.js';
-import { badge, card, idText, keyValues, live, pageHeader, table } from '../lib/ui.js';
+import { badge, card, errorText, idText, keyValues, live, pageHeader, table } from '../lib/ui.js';
 import { loadMigration, migrationCard } from './migration.js';
 import { stateBadge } from './namespaces.js';
-import { isRetentionKey, retentionButton, retentionRows } from './retention.js';
+import { isRetentionKey, pendingRetentionNotice, retentionButton, retentionRows } from './retention.js';
 
 /** @import { Message } from '../lib/api.js' */
 
@@ -22,22 +22,24 @@ export function render(root, { params: { namespace }, signal }) {
     actions: h('a', { class: 'button', href: href('namespaces', namespace, 'workflows') }, 'Open workflows'),
   }), body);
   const call = (method) => rpc(method, { namespace }, { signal });
-  // The page is useful without the usage.
+  // The page is useful without the usage and the pending changes.
   const load = () => Promise.all([
-    call('DescribeNamespace'), call('ListSearchAttributes'), call('DescribeUsage').catch(() => null),
-    loadMigration(namespace, signal),
+    call('DescribeNamespace'), call('ListSearchAttributes'), call('DescribeUsage').catch((error) => ({ error })),
+    loadMigration(namespace, signal).catch((error) => ({ error })),
+    call('PreviewRetention').catch((error) => ({ error })),
   ]);
   live(body, { load, view, ms: REFRESH_MS, signal });
 }
 
 /**
- * @param {[Message, Message, Message|null, Awaited<ReturnType<typeof loadMigration>>]} responses
+ * @param {[Message, Message, Message, Awaited<ReturnType<typeof loadMigration>>, Message]} responses
  * @param {() => void} refresh
  */
-function view([{ namespaceInfo: info, config = {} }, attributes, usage, migration], refresh) {
+function view([{ namespaceInfo: info, config = {} }, attributes, usage, migration, retention], refresh) {
   const data = Object.entries(info.data ?? {}).filter(([key]) => !isRetentionKey(key)).sort();
   return [
-    migration && migrationCard(migration, refresh),
+    retention.pending && pendingRetentionNotice(info.name, retention.pending, refresh),
+    migration && (unreadable('Migration', migration) ?? migrationCard(migration, refresh)),
     h('div', { class: 'columns' },
       card({ title: 'Summary' }, keyValues([
         ['State', stateBadge(info)],
@@ -48,15 +50,20 @@ function view([{ namespaceInfo: info, config = {} }, attributes, usage, migratio
       ])),
       card({ title: 'Retention and archival', actions: retentionButton(info, config, refresh) }, keyValues([
         ...retentionRows(info, config),
+        retention.error && ['Pending changes', `Unknown: ${errorText(retention.error)}`],
         ['History archival', archival(config.historyArchivalState, config.historyArchivalUri)],
         ['Visibility archival', archival(config.visibilityArchivalState, config.visibilityArchivalUri)],
       ]))),
-    usage && usageCard(usage.namespaces[0]),
+    unreadable('Usage', usage) ?? usageCard(usage.namespaces[0]),
     data.length > 0 && card({ title: 'Data' }, keyValues(data)),
     h('div', { class: 'columns top-aligned' },
       attributesCard('Custom search attributes', attributes.customAttributes),
       attributesCard('Built-in search attributes', attributes.systemAttributes)),
   ];
+}
+
+function unreadable(title, response) {
+  return response.error && card({ title }, `This could not be read. ${errorText(response.error)}`);
 }
 
 function usageCard({ storedBytes, storedBytesMax, openWorkflows, openWorkflowsMax }) {

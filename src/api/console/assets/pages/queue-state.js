@@ -18,7 +18,7 @@ export function describeQueue(namespace, name, types, signal) {
   }));
 }
 
-/** Returns the totals of `describeQueue`. `unserved` has the types with waiting tasks and no recent poller. */
+/** Returns the totals of `describeQueue`. */
 export function summarize(parts) {
   const sum = (name) => parts.reduce((total, { stats }) => total + Number(stats[name] ?? 0), 0);
   return {
@@ -27,8 +27,6 @@ export function summarize(parts) {
     addRate: sum('tasksAddRate'),
     dispatchRate: sum('tasksDispatchRate'),
     workers: new Set(parts.flatMap(({ pollers }) => pollers.filter(isRecent).map((at) => at.identity))).size,
-    unserved: parts.filter(({ stats, pollers }) => stats.approximateBacklogCount > 0 && !pollers.some(isRecent))
-      .map(({ type }) => type),
   };
 }
 

@@ -1,8 +1,10 @@
 // Shows and changes how long a namespace keeps closed runs. The retention of an outcome is an entry of its data.
 
 import { denied, rpc } from '../lib/api.js';
-import { durationMs, formatDuration } from '../lib/format.js';
-import { button, formDialog, toast } from '../lib/ui.js';
+import { h } from '../lib/dom.js';
+import { durationMs, formatCount, formatDuration, plural } from '../lib/format.js';
+import { errorText } from '../lib/states.js';
+import { button, confirm, formDialog, idText, keyValues, notice, table, time, toast } from '../lib/ui.js';
 
 const KEY_PREFIX = 'bristlecone.retention.';
 const OUTCOMES = [
@@ -32,7 +34,7 @@ export function retentionRows(info, config) {
 export function retentionButton({ name: namespace, data = {} }, config, done) {
   const current = exact(durationMs(config.workflowExecutionRetentionTtl) / 1000);
   // Only the changed values are sent, so that this does not undo what someone else has set meanwhile.
-  const submit = (values) => {
+  const submit = async (values) => {
     const entries = OUTCOMES.map(({ key }) => [key, values[key].trim()]);
     const request = { namespace, updateInfo: { data: {} } };
     for (const [key, period] of entries) if (period !== (data[key] ?? '')) request.updateInfo.data[key] = period;
@@ -40,12 +42,13 @@ export function retentionButton({ name: namespace, data = {} }, config, done) {
       const seconds = Math.round(parseFloat(values.default) * UNIT_SECONDS[values.default.at(-1)]);
       request.config = { workflowExecutionRetentionTtl: `${seconds}s` };
     }
-    return rpc('UpdateNamespace', request);
+    const defaultRetention = request.config?.workflowExecutionRetentionTtl;
+    return apply({ namespace, defaultRetention, data: request.updateInfo.data }, request);
   };
   const onclick = async () => {
     const saved = await formDialog({
       title: 'Change retention', submitLabel: 'Save', danger: true, submit,
-      message: 'This also applies to runs that are already closed. A shorter retention deletes runs for good.',
+      message: 'This also applies to runs that are already closed. Before any is deleted, you are asked again.',
       fields: [
         {
           name: 'default', label: 'Default', value: current, required: true, pattern: '[0-9]+([.][0-9]+)?[dhms]',
@@ -59,6 +62,66 @@ export function retentionButton({ name: namespace, data = {} }, config, done) {
     done();
   };
   return button('Change retention', { small: true, disabled: denied(namespace, 'admin'), onclick });
+}
+
+/** Returns the notice about a `PendingRetention`, with buttons that undo or confirm it and then call `done`. */
+export function pendingRetentionNotice(namespace, { until, changes, undo }, done) {
+  const action = (label, act, message) => button(label, {
+    small: true, disabled: denied(namespace, 'admin'),
+    onclick: async () => {
+      try {
+        if (await act()) toast(message);
+      } catch (error) {
+        toast(errorText(error), 'danger');
+      }
+      done();
+    },
+  });
+  return notice('warning', h('div', { class: 'stack' },
+    h('div', null, h('strong', null, 'The retention was shortened: '), `${changes.join('; ')}. `,
+      'Nothing more is deleted until ', time(until, { zone: true }), '.'),
+    h('div', null,
+      action('Undo', () => rpc('UpdateNamespace', undo), 'The former settings apply again.'), ' ',
+      action('Review and apply now', () => apply({ namespace, includePending: true }), 'The change applies now.'))));
+}
+
+/**
+ * Previews a change, asks if it affects closed runs, and makes it without a grace period.
+ * @param {Object} preview a `PreviewRetentionRequest`
+ * @param {Object} [update] the `UpdateNamespaceRequest`, unless the change is already pending
+ * @returns {Promise<boolean>} whether the change was made
+ */
+async function apply(preview, update) {
+  const { loss, confirmation } = await rpc('PreviewRetention', preview);
+  const action = async () => {
+    if (update) await rpc('UpdateNamespace', update);
+    if (confirmation) await rpc('ConfirmRetention', confirmation);
+    return true;
+  };
+  if (!loss || loss.closedRuns === '0') return action();
+  const expired = Number(loss.expiredRuns);
+  return confirm({
+    title: 'Shorten the retention?', message: lossDetails(preview.namespace, loss), danger: true, action,
+    confirmLabel: expired > 0 ? `Delete ${plural(expired, 'run')}` : 'Shorten the retention',
+  });
+}
+
+function lossDetails(namespace, { changes, closedRuns, expiredRuns, sample = [] }) {
+  const count = (runs) => (runs === undefined ? 'Unknown: the count did not finish' : formatCount(runs));
+  return h('div', { class: 'stack' },
+    keyValues([
+      ['Namespace', namespace], ['Change', changes.join('; ')],
+      ['Closed runs affected', count(closedRuns)], ['Deleted at once', count(expiredRuns)],
+    ]),
+    sample.length > 0 && table({
+      label: 'Sample', rows: sample, key: (run) => run.runId,
+      columns: [
+        { title: 'For example', cell: (run) => idText(run.id) },
+        { title: 'Outcome', cell: (run) => run.outcome },
+        { title: 'Closed', class: 'nowrap', cell: (run) => time(run.closeTime, { relative: true }) },
+      ],
+    }),
+    h('p', null, 'There is no grace period, and the deletion cannot be undone.'));
 }
 
 /** Formats seconds in the largest unit that divides them. */

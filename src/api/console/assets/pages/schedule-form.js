@@ -2,9 +2,12 @@
 // which the form lacks, such as exclusions, stay as they are.
 
 import { identity, isAbort, requestIds, rpc } from '../lib/api.js';
+import { h } from '../lib/dom.js';
 import { durationMs, exactDuration, parseDuration } from '../lib/format.js';
 import { href, navigate } from '../lib/router.js';
 import { changesOf, errorText, explainConflict, formDialog, toast } from '../lib/ui.js';
+import { DAY_FIELDS, dayFields, pickedCalendar, repeatOf } from './schedule-days.js';
+import { timesPreview } from './schedule-preview.js';
 import { cronString } from './schedule-spec.js';
 import { workflowForm } from './start/form.js';
 
@@ -23,7 +26,7 @@ const OVERLAP_CHOICES = [
  */
 export async function createSchedule({ namespace, signal }) {
   const workflow = await workflowForm({ namespace, signal }, {});
-  const rules = ruleFields({});
+  const { rules, watch } = rulesWithPreview(namespace, {});
   /** @type {Field[]} */
   const fields = [
     { name: 'scheduleId', label: 'Schedule ID', required: true }, ...rules, ...workflow.fields,
@@ -37,7 +40,8 @@ export async function createSchedule({ namespace, signal }) {
     await rpc('CreateSchedule', request);
     return href('namespaces', namespace, 'schedules', scheduleId);
   };
-  const url = await formDialog({ title: 'Create a schedule', submitLabel: 'Create', wide: true, fields, submit });
+  const form = { wide: true, fields, submit, watch };
+  const url = await formDialog({ title: 'Create a schedule', submitLabel: 'Create', ...form });
   if (url && !signal?.aborted) navigate(url);
 }
 
@@ -47,7 +51,7 @@ export async function editSchedule({ namespace, scheduleId, signal, refresh }) {
   try {
     const { schedule: shown, conflictToken } = await describe({ signal });
     const workflow = await workflowForm({ namespace, signal }, shown.action?.startWorkflow ?? {});
-    const rules = ruleFields(shown);
+    const { rules, watch } = rulesWithPreview(namespace, shown);
     const requestId = requestIds();
     const submit = async (values) => {
       // Runs that start while the dialog is open count down the remaining ones, without changing the token.
@@ -57,8 +61,8 @@ export async function editSchedule({ namespace, scheduleId, signal, refresh }) {
       await rpc('UpdateSchedule', { ...request, requestId: requestId(values) }).catch(explainConflict);
     };
     signal.throwIfAborted();
-    const fields = [...rules, ...workflow.fields];
-    if (!(await formDialog({ title: 'Edit this schedule', submitLabel: 'Save', wide: true, fields, submit }))) return;
+    const form = { wide: true, fields: [...rules, ...workflow.fields], submit, watch };
+    if (!(await formDialog({ title: 'Edit this schedule', submitLabel: 'Save', ...form }))) return;
     toast('Schedule saved');
     refresh();
   } catch (error) {
@@ -70,27 +74,60 @@ async function actionOf(workflow, values) {
   return { startWorkflow: await workflow.read(values) };
 }
 
+function rulesWithPreview(namespace, schedule) {
+  const { element, watch } = timesPreview((values) => withRules(schedule, rules, values).spec, async (spec) => {
+    const { times = [], isIncomplete } = await rpc('PreviewSchedule', { namespace, spec });
+    if (times.length === 0) {
+      return isIncomplete ? 'No time was found in the near future.' : 'No time matches, so it runs only if triggered.';
+    }
+    const format = formatIn(spec.timezoneName);
+    return [`Next times (${format.resolvedOptions().timeZone}):`,
+      h('ul', null, times.map((at) => h('li', null, h('time', { datetime: at }, format.format(new Date(at))))))];
+  });
+  const rules = ruleFields(schedule, element);
+  return { rules, watch };
+}
+
+/** Returns a format with the day of the week, in the schedule's zone if the browser knows that. */
+function formatIn(zone) {
+  const format = (timeZone) => new Intl.DateTimeFormat('en-GB', { dateStyle: 'full', timeStyle: 'medium', timeZone });
+  try {
+    return format(zone || 'UTC');
+  } catch {
+    return format('UTC');
+  }
+}
+
+/** Divides a spec's calendars into the one that the day fields show, if any, and those that are cron strings. */
+function calendarsOf({ structuredCalendar: all = [] }) {
+  const picked = all.find(repeatOf);
+  return { picked, others: all.filter((calendar) => calendar !== picked) };
+}
+
 /**
  * @param {Message} schedule
+ * @param {Element} preview
  * @returns {Field[]}
  */
-function ruleFields({ spec = {}, policies = {}, state = {} }) {
+function ruleFields({ spec = {}, policies = {}, state = {} }, preview) {
+  const { picked, others } = calendarsOf(spec);
   const limit = (name, label, value, rest) => ({ name, label, value, half: true, section: LIMITS, ...rest });
   // Seconds are kept unless the field is changed.
   const moment = (name, label) => limit(name, label, spec[name]?.slice(0, 16), { type: 'datetime-local' });
   return [
+    ...dayFields(picked),
     {
       name: 'cron', label: 'Cron strings', type: 'textarea', rows: 2, placeholder: '0 8 * * MON-FRI',
-      value: (spec.structuredCalendar ?? []).map(cronString).join('\n'),
+      value: others.map(cronString).join('\n'),
       help: 'One per line: minute, hour, day of the month, month, day of the week.',
     },
     {
-      name: 'zone', label: 'Time zone of the cron strings', value: spec.timezoneName, placeholder: 'UTC', half: true,
+      name: 'zone', label: 'Time zone', value: spec.timezoneName, placeholder: 'UTC', half: true,
       options: Intl.supportedValuesOf('timeZone'),
     },
     {
       name: 'intervals', label: 'Intervals', value: (spec.interval ?? []).map(intervalText).join(', '), half: true,
-      placeholder: '15m, or 1h/5m for five past each hour',
+      placeholder: '15m, or 1h/5m for five past each hour', after: preview,
     },
     limit('overlapPolicy', 'If a run is still open', policies.overlapPolicy ?? OVERLAP_CHOICES[0].value,
       { type: 'select', options: OVERLAP_CHOICES }),
@@ -110,10 +147,12 @@ function withRules(schedule, fields, values) {
   const isChanged = changesOf(fields, values);
   const [spec, policies, state] = [schedule.spec, schedule.policies, schedule.state].map((part) => ({ ...part }));
   const split = (text, separator) => text.split(separator).map((part) => part.trim()).filter(Boolean);
-  if (isChanged('cron')) {
-    const known = new Map(spec.structuredCalendar?.map((calendar) => [cronString(calendar), calendar]));
+  if (isChanged('cron', ...DAY_FIELDS)) {
+    const { picked, others } = calendarsOf(spec);
+    const days = isChanged(...DAY_FIELDS) ? pickedCalendar(values) : picked;
+    const known = new Map(others.map((calendar) => [cronString(calendar), calendar]));
     const lines = split(values.cron, '\n');
-    spec.structuredCalendar = lines.filter((line) => known.has(line)).map((line) => known.get(line));
+    spec.structuredCalendar = [days, ...lines.map((line) => known.get(line))].filter(Boolean);
     spec.cronString = lines.filter((line) => !known.has(line));
   }
   if (isChanged('intervals')) spec.interval = split(values.intervals, ',').map(parseInterval);

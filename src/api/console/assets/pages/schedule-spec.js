@@ -2,8 +2,10 @@
 
 import { durationMs, exactDuration } from '../lib/format.js';
 
-const DAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
-const MONTHS = ['', 'Jan', 'Feb', 'Mar', 'Apr', 'May', 'Jun', 'Jul', 'Aug', 'Sep', 'Oct', 'Nov', 'Dec'];
+/** The names of the days of the week, by their numbers in a calendar. */
+export const DAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
+/** The same for months. */
+export const MONTHS = ['', 'Jan', 'Feb', 'Mar', 'Apr', 'May', 'Jun', 'Jul', 'Aug', 'Sep', 'Oct', 'Nov', 'Dec'];
 const DAY_SECONDS = 86_400;
 const LISTED_TIMES_MAX = 4;
 
@@ -62,13 +64,14 @@ function describeClock(hour, minute, second) {
 }
 
 /** Returns the distinct values of some ranges, in order. */
-function valuesOf(ranges = []) {
+export function valuesOf(ranges = []) {
   const values = ranges.flatMap(({ start = 0, end = 0, step = 1 }) =>
     Array.from({ length: Math.floor(Math.max(end - start, 0) / step) + 1 }, (_, index) => start + index * step));
   return [...new Set(values)].sort((a, b) => a - b);
 }
 
-function covers(ranges, first, last) {
+/** Returns whether one of the ranges has all values from `first` to `last`. */
+export function covers(ranges, first, last) {
   return ranges?.some(({ start = 0, end = 0, step = 1 }) => start <= first && end >= last && step === 1);
 }
 

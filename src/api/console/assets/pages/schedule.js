@@ -1,21 +1,27 @@
 // One schedule: its rules, its recent and upcoming runs, and its actions.
 
-import { Code, denied, identity, rpc, uuid } from '../lib/api.js';
+import { Code, denied, identity, requestIds, rpc } from '../lib/api.js';
 import { h, patch, replace } from '../lib/dom.js';
-import { durationMs, enumName, formatCount, formatDuration } from '../lib/format.js';
-import { payloadsView } from '../lib/payloads.js';
+import { durationMs, enumName, formatCount, formatDuration, plural, quote } from '../lib/format.js';
+import { payloadValue, payloadsView } from '../lib/payloads.js';
 import { href, navigate, runHref } from '../lib/router.js';
 import {
   badge, button, card, confirm, formDialog, idText, keyValues, live, notice, pageHeader, stats, statusBadge, table,
   time, toast,
 } from '../lib/ui.js';
+import { reasonsOf, stuckBadge } from './attention/causes.js';
 import { taskQueueLink, workflowsHref } from './list/cells.js';
 import { createSchedule, editSchedule } from './schedule-form.js';
+import { timesPreview } from './schedule-preview.js';
 import { describeSpec } from './schedule-spec.js';
 
 /** @import { Message } from '../lib/api.js' */
 
 const REFRESH_MS = 3000;
+/** A list needs every shard, and must not keep the page from showing while another shard is down. */
+const LIST_TIMEOUT_MS = 5000;
+/** The most times in a response of `ListScheduleMatchingTimes`. */
+const MATCHING_TIMES_MAX = 1000;
 const OVERLAP = 'SCHEDULE_OVERLAP_POLICY';
 const OVERLAP_CHOICES = [
   ['UNSPECIFIED', 'Follow the schedule’s policy'], ['ALLOW_ALL', 'Start anyway'], ['SKIP', 'Do not start'],
@@ -30,14 +36,16 @@ export function render(root, { params: { namespace, scheduleId, action }, signal
     patch(header, pageHeader({ title: scheduleId, crumbs: [{ label: 'Schedules', href: listHref }], ...extra }));
   replace(root, showHeader(), body);
   const refreshNow = live(body, {
-    load: () => rpc('DescribeSchedule', { namespace, scheduleId }, { signal }),
-    view: ({ schedule, info = {} }, refresh) => {
+    load: () => Promise.all([
+      rpc('DescribeSchedule', { namespace, scheduleId }, { signal }), listEntry(namespace, scheduleId, signal),
+    ]),
+    view: ([{ schedule, info = {} }, entry], refresh) => {
       const isPaused = schedule.state?.paused;
       showHeader({
-        badges: isPaused ? badge('Paused', 'warning') : badge('Active', 'success'),
+        badges: stateBadges(isPaused, entry && reasonsOf(entry)),
         actions: actions({ namespace, scheduleId, isPaused, refresh, listHref, signal }),
       });
-      return view({ namespace, scheduleId, signal }, schedule, info);
+      return [banners(namespace, entry, info), view({ namespace, scheduleId, signal }, schedule, info)];
     },
     failed: (error) => {
       showHeader();
@@ -51,6 +59,38 @@ export function render(root, { params: { namespace, scheduleId, action }, signal
   if (action === 'edit' && !denied(namespace, 'write')) {
     editSchedule({ namespace, scheduleId, signal, refresh: refreshNow });
   }
+}
+
+/** Returns the badges of a schedule with these explained reasons. It is green only if it is known to have none. */
+export function stateBadges(isPaused, reasons) {
+  const active = badge('Active', reasons?.length === 0 ? 'success' : 'neutral');
+  return [isPaused ? badge('Paused', 'warning') : active, stuckBadge(reasons ?? [])];
+}
+
+/** Returns the entry in the list, which has the server's own search attributes, or nothing if the list fails. */
+function listEntry(namespace, scheduleId, signal) {
+  const request = { namespace, query: `ScheduleId = ${quote(scheduleId)}` };
+  return rpc('ListSchedules', request, { signal, timeoutMs: LIST_TIMEOUT_MS })
+    .then(({ schedules }) => schedules?.find((entry) => entry.scheduleId === scheduleId), () => undefined);
+}
+
+function banners(namespace, entry, { runningWorkflows = [], recentActions = [] }) {
+  if (!entry) return notice('neutral', 'The schedule could not be checked for problems.');
+  const link = (label, workflowId, runId) => h('a', { href: runHref(namespace, workflowId, runId) }, label);
+  const [open] = runningWorkflows;
+  const hasFailed = (action) => /_(FAILED|TIMED_OUT)$/.test(action.startWorkflowStatus);
+  const failed = recentActions.findLast(hasFailed)?.startWorkflowResult;
+  const links = {
+    open: () => open && link('View the open run', open.workflowId),
+    failed: () => failed && link('View the last failed run', failed.workflowId, failed.runId),
+  };
+  const removal = payloadValue(entry.searchAttributes?.indexedFields?.ScheduleIdleCloseTime);
+  return [
+    reasonsOf(entry).map(({ sentence, remedy, run }) =>
+      notice('danger', h('strong', null, sentence), ' ', remedy, ' ', links[run]?.())),
+    removal && notice('warning', h('strong', null, 'This schedule will be removed on ', time(removal, { zone: true })),
+      ', because it has nothing left to do. Pause it to keep it. A trigger or an edit postpones the removal.'),
+  ];
 }
 
 /**
@@ -129,6 +169,7 @@ function actions(page) {
     }),
     button('Edit', { disabled, onclick: () => editSchedule(page) }),
     button('Trigger', { disabled, onclick: () => trigger(page) }),
+    button('Backfill', { disabled, onclick: () => backfill(page) }),
     button('Delete', { kind: 'danger', disabled, onclick: () => remove(page) }),
   ];
 }
@@ -150,10 +191,43 @@ function trigger(page) {
   });
 }
 
+function backfill(page) {
+  const { namespace, scheduleId } = page;
+  const range = ({ from, until }) => {
+    if (!from || !until) throw new Error('Choose both times to see how many runs this starts.');
+    if (until < from) throw new Error('The end is before the start.');
+    return { startTime: new Date(`${from}Z`), endTime: new Date(`${until}Z`) };
+  };
+  const { element, watch } = timesPreview(range, async ({ startTime, endTime }) => {
+    // A backfill includes its start, and this call does not.
+    const request = { namespace, scheduleId, startTime: new Date(startTime - 1), endTime };
+    const { startTime: times = [] } = await rpc('ListScheduleMatchingTimes', request);
+    if (times.length === 0) return 'The schedule has no time in this period.';
+    const count = `${times.length >= MATCHING_TIMES_MAX ? 'at least ' : ''}${plural(times.length, 'time')}`;
+    return [`The schedule has ${count} in this period. The first is `, time(times[0], { zone: true }), '.'];
+  });
+  const toPatch = (values) => ({ backfillRequest: [{ ...range(values), overlapPolicy: values.overlapPolicy }] });
+  return askAndPatch(page, 'Backfill started', toPatch, {
+    title: 'Backfill this schedule?', submitLabel: 'Backfill', watch,
+    message: 'This starts its workflow for each of its times in the period, even for those that have had a run.',
+    fields: [
+      { name: 'from', label: 'From (UTC)', type: 'datetime-local', required: true },
+      { name: 'until', label: 'Until (UTC)', type: 'datetime-local', required: true, after: element },
+      // The default policy of a schedule would skip all runs but the first.
+      {
+        name: 'overlapPolicy', label: 'If a run is still open', type: 'select', options: OVERLAP_CHOICES,
+        value: `${OVERLAP}_BUFFER_ALL`,
+      },
+    ],
+  });
+}
+
 async function askAndPatch({ namespace, scheduleId, refresh }, outcome, toPatch, form) {
-  // One id for the dialog, so that submitting again after a lost response does not trigger twice.
-  const request = { namespace, scheduleId, identity: identity(), requestId: uuid() };
-  const submit = (values) => rpc('PatchSchedule', { ...request, patch: toPatch(values) });
+  // Submitting again after a lost response must not trigger twice. Only another period is another request.
+  const requestId = requestIds();
+  const request = ({ from, until }) =>
+    ({ namespace, scheduleId, identity: identity(), requestId: requestId({ from, until }) });
+  const submit = (values) => rpc('PatchSchedule', { ...request(values), patch: toPatch(values) });
   if (!(await formDialog({ ...form, submit }))) return;
   toast(outcome);
   refresh();

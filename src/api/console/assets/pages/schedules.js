@@ -4,10 +4,11 @@ import { denied, rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
 import { truncate } from '../lib/format.js';
 import { href, runHref } from '../lib/router.js';
-import { badge, button, emptyState, idText, pageHeader, time } from '../lib/ui.js';
-import { reasonsOf, stuckBadge } from './attention/causes.js';
+import { button, emptyState, idText, pageHeader, time } from '../lib/ui.js';
+import { reasonsOf } from './attention/causes.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
+import { stateBadges } from './schedule.js';
 import { createSchedule } from './schedule-form.js';
 import { describeSpec } from './schedule-spec.js';
 
@@ -25,8 +26,7 @@ export function render(root, context) {
   /** @param {Message} [action] */
   const lastRun = ({ actualTime, startWorkflowResult: run } = {}) =>
     run && h('a', { href: runHref(namespace, run.workflowId, run.runId) }, time(actualTime, { relative: true }));
-  const state = (row) =>
-    [row.paused ? badge('Paused', 'warning') : badge('Active', 'success'), stuckBadge(row.reasons)];
+  const state = (row) => stateBadges(row.paused, row.reasons);
   const nextRun = (row) => (row.paused ? null : time(row.futureActionTimes?.[0], { relative: true }));
   const actions = button('Create schedule', {
     kind: 'primary', icon: 'plus', disabled: denied(namespace, 'write'),

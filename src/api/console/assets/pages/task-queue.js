@@ -9,6 +9,7 @@ import {
 } from '../lib/ui.js';
 import { versionLink, workflowsHref } from './list/cells.js';
 import { TASK_TYPES, describeQueue, isRecent, summarize } from './queue-state.js';
+import { UNKNOWN_WORKERS } from './run/dispatch.js';
 
 const REFRESH_MS = 3000;
 const POLLERS_SHOWN_MAX = 200;
@@ -28,12 +29,18 @@ export function render(root, { params: { namespace, taskQueue }, signal }) {
   const load = () => Promise.all([
     describeQueue(namespace, taskQueue, TASK_TYPES, signal),
     rpc('DescribeConcurrencyLimit', { namespace, taskQueue }, { signal }).catch((error) => ({ error })),
+    // Only this list knows the workers that are too busy to poll. The queue itself comes first in it.
+    rpc('ListTaskQueues', { namespace, namePrefix: taskQueue, pageSize: TASK_TYPES.length }, { signal })
+      .then(({ queues = [] }) => queues.filter(({ name }) => name === taskQueue), () => [{ state: 'STATE_UNKNOWN' }]),
   ]);
-  live(body, { load, view: ([parts, limits]) => view(namespace, parts, limits), ms: REFRESH_MS, signal });
+  live(body, { load, view: (responses) => view(namespace, responses), ms: REFRESH_MS, signal });
 }
 
-function view(namespace, parts, limits) {
-  const total = summarize(parts);
+function view(namespace, responses) {
+  const [parts, limits, listed] = responses;
+  const unserved = listed.filter(({ state }) => state === 'STATE_NO_WORKER');
+  const total = { ...summarize(parts), unserved, isUnknown: listed.some(({ state }) => state === 'STATE_UNKNOWN') };
+  const workers = total.isUnknown && total.workers === 0 ? '?' : total.workers;
   return [
     diagnosis(total, parts, limits.queue?.status),
     stats([
@@ -41,7 +48,7 @@ function view(namespace, parts, limits) {
       { label: 'Oldest task', value: formatDuration(total.backlog > 0 ? total.ageMs : null), hint: 'time waiting' },
       { label: 'Added', value: formatNumber(total.addRate), hint: 'tasks per second' },
       { label: 'Dispatched', value: formatNumber(total.dispatchRate), hint: 'tasks per second' },
-      { label: 'Workers', value: total.workers, hint: 'polled recently', tone: total.unserved.length > 0 && 'danger' },
+      { label: 'Workers', value: workers, hint: 'polled recently', tone: total.unserved.length > 0 && 'danger' },
     ]),
     typesCard(parts),
     pollersCard(namespace, parts),
@@ -52,14 +59,17 @@ function view(namespace, parts, limits) {
 
 function diagnosis(total, parts, limit) {
   if (total.unserved.length > 0) {
-    const types = total.unserved.join(' and ').toLowerCase();
-    return notice('danger', h('strong', null, `No worker is polling for ${types} tasks. `),
+    const types = total.unserved.map(({ kind }) => enumName(kind, 'TASK_KIND')).join(' and ').toLowerCase();
+    const which = total.unserved.some((queue) => queue.total.pollers) ? ' of the needed version' : '';
+    return notice('danger', h('strong', null, `No worker${which} is polling for ${types} tasks. `),
       'Start one, or check that your workers use this namespace and queue, and have free slots.');
   }
+  if (total.isUnknown) return notice('info', 'It is not known yet whether this queue has a worker. ', UNKNOWN_WORKERS);
   if (limit?.waiting > 0 && (limit.throttle === 'THROTTLE_QUEUE' || limit.keysAtLimit > 0)) {
     return notice('warning', 'Activities may be waiting for a concurrency limit. They start as running ones end.');
   }
   if (parts.some((part) => part.stats.rateLimitingActive)) return notice('warning', 'A rate limit is delaying tasks.');
+  if (total.workers === 0 && total.backlog > 0) return notice('warning', 'The workers have no free slot.');
   return total.workers === 0 && notice('info', 'No task is waiting, and no worker has polled this queue recently.');
 }
 
@@ -113,7 +123,7 @@ function pollersCard(namespace, parts) {
         cell: (at) => [time(at.lastAccessTime, { relative: true }), ' ', !isRecent(at) && badge('Silent', 'warning')],
       },
     ],
-    empty: 'No worker has polled in the last few minutes.',
+    empty: 'No poll of the last few minutes is known.',
   }));
 }
 

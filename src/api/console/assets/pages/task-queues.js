@@ -34,6 +34,7 @@ export function render(root, { params: { namespace }, query, signal }) {
   const backlog = (row) => `${formatCount(row.backlogCount)}${row.isLowerBound ? '+' : ''}`;
   const age = (row) => row.oldestTaskTime
     && formatDuration(Math.max(Math.round((row.now - (timeMs(row.oldestTaskTime) ?? 0)) / 1000), 0) * 1000);
+  const workers = (row) => (row.state === 'STATE_UNKNOWN' && !row.pollers ? '?' : formatCount(row.pollers));
   const lastPoll = (row) => row.lastPollTime && time(row.lastPollTime, { relative: true });
   const why = 'A task queue is listed while a task waits in it, and for five minutes after a worker has polled it.';
   replace(root, pageHeader({ title: 'Task queues' }),
@@ -47,7 +48,7 @@ export function render(root, { params: { namespace }, query, signal }) {
         { title: 'State', cell: state },
         { title: 'Backlog', class: 'numeric', cell: backlog },
         { title: 'Oldest task', class: 'numeric', cell: age },
-        { title: 'Workers', class: 'numeric', cell: (row) => formatCount(row.pollers) },
+        { title: 'Workers', class: 'numeric', cell: workers },
         { title: 'Last poll', class: 'optional', cell: lastPoll },
       ],
       empty: () => (namePrefix

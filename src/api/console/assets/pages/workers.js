@@ -41,8 +41,9 @@ export function render(root, context) {
       { title: 'Started', class: 'optional', cell: (row) => time(row.startTime) },
       { title: 'Last heartbeat', cell: (row) => time(row.heartbeatTime, { relative: true }) },
     ],
-    empty: () => emptyState('No worker has sent a heartbeat',
-      'Workers of recent SDKs send one every minute. Others appear only as pollers, on the page of their task queue.'),
+    empty: () => emptyState('No worker’s heartbeat is known',
+      'Workers of recent SDKs send one every minute, and a node forgets them when it restarts. ' +
+      'Others appear only as pollers, on the page of their task queue.'),
   }));
 }
 

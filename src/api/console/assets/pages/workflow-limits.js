@@ -32,7 +32,7 @@ export function render(root, { params: { namespace }, query, signal }) {
 }
 
 /** Returns all limits on workflows. They come before those of task queues, so the later pages are not read. */
-async function listLimits(namespace, signal) {
+export async function listLimits(namespace, signal) {
   const limits = [];
   let nextPageToken;
   do {

@@ -4,11 +4,13 @@ import { denied, rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
 import { hoursAgo } from '../lib/filter.js';
 import { href } from '../lib/router.js';
-import { button, emptyState, pageHeader } from '../lib/ui.js';
+import { button, emptyState, pageHeader, toast } from '../lib/ui.js';
+import { problemCount } from './attention/count.js';
 import { withStuckMarks } from './attention/marks.js';
 import { withBatchActions } from './batch/selection.js';
 import { workflowTable } from './list/cells.js';
 import { chosenColumns } from './list/columns.js';
+import { downloadList } from './list/download.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
 import { startWorkflow } from './start/dialog.js';
@@ -18,10 +20,13 @@ export function render(root, context) {
   const { params: { namespace }, signal } = context;
   // The rows on screen, whose types and task queues the form suggests.
   let shown = [];
+  // The filter of those rows, including the chosen status.
+  let shownQuery;
   const search = async (query, nextPageToken) => {
     const request = { namespace, query, nextPageToken, pageSize: PAGE_SIZE };
     const page = await rpc('ListWorkflowExecutions', request, { signal });
     shown = page.executions ?? [];
+    shownQuery = query;
     return { ...page, rows: shown };
   };
   const start = button('Start workflow', {
@@ -29,12 +34,17 @@ export function render(root, context) {
     onclick: () => startWorkflow({ namespace, signal }, {}, { examples: shown }),
   });
   const list = withBatchActions(context, withStuckMarks(context, {
-    ...chosenColumns(context, workflowTable(namespace, 'workflows')),
+    ...chosenColumns(context, { ...workflowTable(namespace, 'workflows'), search }),
     label: 'Workflows', section: 'workflows', idAttribute: 'WorkflowId', countMethod: 'CountWorkflowExecutions',
-    examples: examples(), search, empty: firstRun,
+    examples: examples(), empty: firstRun,
   }));
   const actions = [h('a', { class: 'button', href: href('namespaces', namespace, 'import') }, 'Import history'), start];
-  replace(root, pageHeader({ title: 'Workflows', actions }), searchableList(context, list));
+  const save = button('Download list', {
+    icon: 'download',
+    onclick: () => (shown.length > 0 ? downloadList(namespace, shownQuery) : toast('The list is empty', 'neutral')),
+  });
+  const header = pageHeader({ title: 'Workflows', badges: problemCount(namespace, signal), actions: [save, actions] });
+  replace(root, header, searchableList(context, list));
 }
 
 function examples() {
@@ -44,6 +54,7 @@ function examples() {
     ['Failed in the last hour', `ExecutionStatus IN ("Failed", "TimedOut") AND CloseTime > ${hoursAgo(1)}`],
     ['Running for over a day', `ExecutionStatus = "Running" AND StartTime < ${hoursAgo(24)}`],
     ['Stuck on a failure', 'BristleconeStuck IS NOT NULL'],
+    ['Without a worker', 'BristleconeNoWorker IS NOT NULL'],
     ['With an activity waiting on a queue', 'BristleconeWaitingFor = "Activity:payments"'],
     ['Without child workflows', 'ParentWorkflowId IS NULL'],
     ['Slowest first', 'ExecutionDuration > "1m" ORDER BY ExecutionDuration DESC'],

@@ -11,6 +11,9 @@
 //! offered. The activity scans the matching executions in order of workflow id, one page at a time. It saves each page
 //! in a heartbeat before processing it. Every second, it saves which executions of the page are still unprocessed.
 //!
+//! A run may change between the scan and its turn. So each operation carries the job's filter, and the run's shard
+//! checks it in the step that applies the operation (`src/engine/shard/actor/decide/batch.rs`).
+//!
 //! | Crash of | What survives | Recovery |
 //! | --- | --- | --- |
 //! | The node running the activity | Progress, at most 1 s old | Another node resumes after the heartbeat timeout |
@@ -27,7 +30,7 @@ mod decide;
 mod operate;
 mod reset;
 mod run;
-mod targets;
+pub(crate) mod targets;
 mod worker;
 
 pub use worker::work;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::frontend::batch::progress::Target;
+use crate::frontend::batch::progress::{Effect, Target};
 use crate::frontend::{Call, Frontend, workflow_service as api};
+use bristlecone_engine::routing::only_if;
 use bristlecone_machine::reply::code;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::Rejection;
@@ -60,36 +61,41 @@ pub struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Applies the operation to `target`. A workflow that is closed or no longer exists counts as a success.
+    /// Applies the operation to `target`, or to the run that has succeeded it, if that still matches the job's filter.
     ///
     /// # Errors
     /// Fails if the operation was rejected or a shard did not respond. The variant says whether to retry.
-    pub async fn operate(&self, target: &Target) -> Result<(), OperationError> {
+    pub async fn operate(&self, target: &Target) -> Result<Effect, OperationError> {
         /// How many times a workflow may start a new run between a lookup and the operation.
         const LOOKUPS_MAX: u32 = 100;
-        let mut runs = vec![target.clone()];
+        let (mut runs, mut effect) = (vec![target.clone()], Effect::Skipped);
         for _ in 0..LOOKUPS_MAX {
             let mut found = false;
             // Process the current run last. Once it is deleted, earlier runs cannot be attributed to the workflow.
             for run in runs.iter().rev() {
-                found = self.apply(&run.execution()).await?;
+                found = self.apply(run).await?;
+                effect = if found { Effect::Applied } else { effect };
             }
             // Deleting a run succeeds even if it has continued as new, so a deletion always looks for successors.
             if found && !self.targets.deletes() {
-                return Ok(());
+                return Ok(effect);
             }
             let successors = self.targets.successors(target).await?;
             if successors.is_empty() || successors == runs {
-                return Ok(());
+                return Ok(effect);
             }
             runs = successors;
         }
         Err(OperationError::Permanent("the workflow starts new runs too quickly".into()))
     }
 
-    /// Applies the operation to one run. Returns `false` if the run does not exist or is not open.
-    async fn apply(&self, execution: &WorkflowExecution) -> Result<bool, OperationError> {
-        match self.attempt(execution).await {
+    /// Applies the operation to one run. Returns `false` if the run does not exist, is not open or no longer matches.
+    async fn apply(&self, run: &Target) -> Result<bool, OperationError> {
+        let attempt = async {
+            let condition = self.targets.condition(run).await?;
+            only_if(condition, Box::pin(self.attempt(&run.execution()))).await
+        };
+        match attempt.await {
             Ok(()) => Ok(true),
             Err(OperationError::Retryable(rejection)) => match rejection.code {
                 code::ALREADY_EXISTS => Ok(true),
@@ -258,7 +264,8 @@ impl Executor<'_> {
         operation: &BatchOperationReset,
         execution: &WorkflowExecution,
     ) -> Result<(), OperationError> {
-        let point = reset::point(self.frontend, self.namespace, operation, execution).await?;
+        let activity_type = self.targets.plan.as_ref().map_or("", |plan| &plan.reset_before_activity);
+        let point = reset::point(self.frontend, self.namespace, operation, activity_type, execution).await?;
         let (reapply_type, exclude) = match &operation.options {
             Some(options) => (options.reset_reapply_type, options.reset_reapply_exclude_types.clone()),
             None => (operation.reset_reapply_type, Vec::new()),

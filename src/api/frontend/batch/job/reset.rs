@@ -10,6 +10,7 @@ use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::common::v1::reset_options::Target;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, ResetType};
 use bristlecone_proto::temporal::api::history::v1::History;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
 
 use super::operate::OperationError;
@@ -26,7 +27,8 @@ enum Which {
     Last,
 }
 
-/// Resolves the operation's reset target for one execution.
+/// Resolves the operation's reset target for one execution. Unless `activity_type` is empty, the first or last workflow
+/// task is one that scheduled an activity of that type.
 ///
 /// # Errors
 /// Fails permanently if the execution has no usable reset point, or with the rejection of a failed lookup.
@@ -34,6 +36,7 @@ pub async fn point(
     frontend: &Frontend,
     namespace: &str,
     operation: &BatchOperationReset,
+    activity_type: &str,
     execution: &WorkflowExecution,
 ) -> Result<Point, OperationError> {
     // Pin the run id, because the point is valid for only one run and a new run may start before the reset.
@@ -59,7 +62,7 @@ pub async fn point(
             ResetType::Unspecified => return Err(OperationError::Permanent("the reset has no type".into())),
         },
     };
-    let event_id = find_workflow_task(frontend, namespace, &execution, which).await?;
+    let event_id = find_workflow_task(frontend, namespace, &execution, which, activity_type).await?;
     Ok(Point { execution, event_id })
 }
 
@@ -70,6 +73,7 @@ async fn find_workflow_task(
     namespace: &str,
     execution: &WorkflowExecution,
     which: Which,
+    activity_type: &str,
 ) -> Result<i64, OperationError> {
     const PAGE_EVENTS: u32 = 1_000;
     let deadline = Call::internal().work_deadline();
@@ -90,7 +94,13 @@ async fn find_workflow_task(
                 events.reverse();
             }
             for event in events.iter().filter(|event| (first..end).contains(&event.event_id)) {
+                if let Some(Attributes::ActivityTaskScheduledEventAttributes(activity)) = &event.attributes
+                    && activity.activity_type.as_ref().is_some_and(|it| it.name == activity_type)
+                {
+                    return Ok(activity.workflow_task_completed_event_id);
+                }
                 match event.event_type() {
+                    _ if !activity_type.is_empty() => {}
                     EventType::WorkflowTaskCompleted => return Ok(event.event_id),
                     EventType::WorkflowTaskScheduled if reverse || scheduled.is_none() => {
                         scheduled = Some(event.event_id + 1);
@@ -104,6 +114,11 @@ async fn find_workflow_task(
             next if reverse => end = next,
             next => first = next,
         }
+    }
+    if !activity_type.is_empty() {
+        return Err(OperationError::Permanent(format!(
+            "the run has not scheduled an activity of type {activity_type}"
+        )));
     }
     scheduled.ok_or_else(|| OperationError::Permanent("unable to find any scheduled or completed task".into()))
 }

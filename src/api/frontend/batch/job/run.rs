@@ -1,21 +1,25 @@
 //! A job's activity: pages through the executions and processes them with bounded concurrency.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::frontend::batch::progress::{Progress, Target, json, payloads, read};
-use crate::frontend::batch::{request, workflow};
+use crate::frontend::batch::progress::{Effect, Progress, Target, json, payloads, read};
+use crate::frontend::batch::{plan, request, workflow};
 use crate::frontend::{Call, Frontend, workflow_service as api};
 use bristlecone_base::memory::{Tenant, weigh};
 use bristlecone_base::rate_limit::RateLimiter;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::reply::{code, is_transient};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueResponse, RecordActivityTaskHeartbeatRequest,
 };
 use bristlecone_query::Filter;
 use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::operate::{Executor, OperationError};
@@ -48,9 +52,17 @@ pub enum AttemptOutcome {
 
 /// Runs a job, resuming from the progress in its last heartbeat.
 pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQueueResponse) -> AttemptOutcome {
-    let Some(request) = workflow::decode_request(task.input.as_ref()) else {
+    let Some(mut request) = workflow::decode_request(task.input.as_ref()) else {
         return AttemptOutcome::Invalid("the job has no input".into());
     };
+    let plan = match plan::of(&request) {
+        Ok(plan) => plan,
+        Err(rejection) => return AttemptOutcome::Invalid(rejection.message),
+    };
+    let request_bytes = weigh(&request);
+    if let Some(plan) = &plan {
+        request.visibility_query.clone_from(&plan.query);
+    }
     let settings = frontend.settings_of(namespace);
     let limits = &settings.core;
     let requested = f64::from(request.max_operations_per_second);
@@ -60,19 +72,28 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
         Err(rejection) => return AttemptOutcome::Failed(rejection),
     };
     // The time at which the job's activity was first scheduled is the same in all of its attempts.
-    let now = task.scheduled_time.as_ref().map_or(0, bristlecone_machine::time::nanos);
+    let started = task.scheduled_time.as_ref().map_or(0, bristlecone_machine::time::nanos);
+    let now = plan.as_ref().map_or(started, |plan| plan.now);
     let filter = match request::filter(&request, &entry.record.search_attributes, now) {
         Ok(filter) => filter,
         Err(error) => return AttemptOutcome::Invalid(format!("invalid query: {error}")),
     };
     // The job is already accepted, so its memory is charged even if that exceeds the budget. The request counts twice
     // because the activity task holds a second copy of it.
-    let held_bytes = 2 * weigh(&request) + filter.as_ref().map_or(0, Filter::bytes);
+    let held_bytes = 2 * request_bytes + filter.as_ref().map_or(0, Filter::bytes);
     let _held = frontend.memory().pinned.charge(Tenant::of(&entry.record.id), held_bytes);
-    let targets =
-        Targets { visibility: frontend.visibility(), namespace_id: &entry.record.id, request: &request, filter };
+    let targets = Targets {
+        frontend,
+        namespace_id: &entry.record.id,
+        request: &request,
+        plan,
+        started,
+        filter: filter.map(Arc::new),
+        resolved: Mutex::default(),
+    };
     let job_run_id = task.workflow_execution.as_ref().map_or("", |job| &job.run_id);
-    let job_frontend = frontend.for_batch_job(job_run_id);
+    let job = EntityId::new(&entry.record.id, &entry.record.name, EntityKind::Workflow, &request.job_id);
+    let job_frontend = frontend.for_batch_job(job, job_run_id);
     let run = Run {
         frontend,
         namespace,
@@ -148,7 +169,7 @@ impl Run<'_> {
     }
 
     /// Processes one execution, with retries. Returns the execution, and the reason if the operation failed.
-    async fn process_target(&self, target: Target) -> (Target, Result<(), String>) {
+    async fn process_target(&self, target: Target) -> (Target, Result<Effect, String>) {
         let mut attempt = 0;
         let reason = loop {
             self.rate_limiter.acquire().await;
@@ -162,7 +183,10 @@ impl Run<'_> {
                     .await,
             );
             let rejection = match self.executor.operate(&target).await {
-                Ok(()) => return (target, Ok(())),
+                Ok(effect) => {
+                    metrics::counter!("batch_executions_skipped").increment(u64::from(effect == Effect::Skipped));
+                    return (target, Ok(effect));
+                }
                 Err(OperationError::Permanent(reason)) => break reason,
                 Err(OperationError::Retryable(rejection)) if attempt == RETRIES_MAX => break rejection.message,
                 Err(OperationError::Retryable(rejection)) => rejection,

@@ -1,14 +1,17 @@
 //! Finds the executions that a job operates on, page by page.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::frontend::Call;
 use crate::frontend::batch::progress::{Cursor, Progress, Target};
 use crate::frontend::batch::request;
+use crate::frontend::{Call, Frontend};
 use bristlecone_engine::routing::VisibilityClient;
+use bristlecone_machine::reply::not_found;
 use bristlecone_machine::time::nanos;
-use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::admin::BatchPlan;
+use bristlecone_proto::entity::{BatchCondition, Rejection};
 use bristlecone_proto::node::{ListPage, Scan, ScanPosition};
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
@@ -17,20 +20,31 @@ use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation
 use bristlecone_query::{Attribute, Check, Filter, Order, Sort, Value};
 use bristlecone_storage::state::keys::{SLOTS, slot_of};
 use bytes::Bytes;
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// Executions requested per page. A page can have up to twice as many, and each heartbeat lists the pending ones.
 const PAGE_EXECUTIONS: u32 = 50;
 /// How long a job waits for searches that it can begin without.
 const QUICK_SEARCH_TIME: Duration = Duration::from_secs(2);
+/// How long a job relies on what it has read about missing workers. Each read asks all shards and brokers.
+const WORKERS_AGE_MAX: Duration = Duration::from_millis(250);
+/// A filter that takes more memory is shortened for each run, because the shard's actor has to parse it.
+const CONDITION_BYTES_MAX: usize = 16 << 10;
 
 /// The executions of one job.
 pub struct Targets<'a> {
-    pub visibility: &'a VisibilityClient,
+    pub frontend: &'a Frontend,
     pub namespace_id: &'a str,
     pub request: &'a StartBatchOperationRequest,
     /// The job's query, or `None` if the request lists its executions.
-    pub filter: Option<Filter>,
+    pub filter: Option<Arc<Filter>>,
+    /// Set if the job is bound to a preview.
+    pub plan: Option<BatchPlan>,
+    /// When the job started, in Unix nanoseconds.
+    pub started: i64,
+    /// The latest result of [`Targets::current_filter`], with its time.
+    pub resolved: Mutex<Option<(Instant, Arc<Filter>)>>,
 }
 
 impl Targets<'_> {
@@ -39,31 +53,32 @@ impl Targets<'_> {
     /// # Errors
     /// Fails if a shard did not respond.
     pub async fn begin(&self) -> Result<Progress, Rejection> {
-        let Some(filter) = &self.filter else {
+        if let Some(plan) = self.plan.as_ref().filter(|plan| plan.runs.is_empty()) {
+            let cursor = Some(Cursor { started_until: plan.started_until, ..Cursor::default() });
+            let (total_estimate, is_extrapolated) = (plan.count_max, plan.count_max == 0);
+            return Ok(Progress { total_estimate, is_extrapolated, cursor, ..Progress::default() });
+        }
+        let Some(filter) = &self.current_filter().await?.filter(|_| self.plan.is_none()) else {
             let total_estimate = i64::try_from(self.named().len()).unwrap_or(i64::MAX);
             return Ok(Progress { total_estimate, ..Progress::default() });
         };
-        let count = self.visibility.count(self.namespace_id, filter, Instant::now() + QUICK_SEARCH_TIME);
-        let newest = self.newest_start(filter, Instant::now() + QUICK_SEARCH_TIME);
+        let visibility = self.frontend.visibility();
+        let count = visibility.count(self.namespace_id, filter, Instant::now() + QUICK_SEARCH_TIME);
+        let newest = newest_start(visibility, self.namespace_id, filter, Instant::now() + QUICK_SEARCH_TIME);
         let (count, newest) = tokio::join!(count, newest);
         // Take `started_until` from a run rather than a clock, so that clock skew cannot exclude a match. The newest
         // run of the namespace started no later than this job, and is always quick to find.
         let started_until = match newest {
             Ok(newest) => newest,
-            Err(_) => self.newest_start(&Filter::default(), Call::internal().work_deadline()).await?,
+            Err(_) => {
+                newest_start(visibility, self.namespace_id, &Filter::default(), Call::internal().work_deadline())
+                    .await?
+            }
         };
         let (total_estimate, is_extrapolated) = count.map_or((0, true), |counted| (counted.count, false));
         let cursor = Cursor { started_until: started_until.unwrap_or(0), ..Cursor::default() };
         let (is_last, cursor) = (started_until.is_none(), Some(cursor));
         Ok(Progress { total_estimate, is_extrapolated, is_last, cursor, ..Progress::default() })
-    }
-
-    /// Returns the latest start time of the matches of `filter`, in Unix nanoseconds.
-    async fn newest_start(&self, filter: &Filter, deadline: Instant) -> Result<Option<i64>, Rejection> {
-        let attribute = Attribute { name: "StartTime".into(), kind: Kind::Datetime };
-        let newest_first = Filter { order_by: vec![Sort { attribute, descending: true }], ..filter.clone() };
-        let page = self.visibility.list(self.namespace_id, &newest_first, 1, Bytes::new(), deadline).await?;
-        Ok(runs(page).next().as_ref().map(start_time))
     }
 
     /// Returns `progress` with the next page pending. An empty page is not necessarily the last.
@@ -72,7 +87,7 @@ impl Targets<'_> {
     /// Fails if a shard did not respond.
     pub async fn next_page(&self, progress: &Progress) -> Result<Progress, Rejection> {
         let mut next = Progress { current_page: progress.current_page + 1, ..progress.clone() };
-        let (Some(filter), Some(cursor)) = (&self.filter, &mut next.cursor) else {
+        let (Some(filter), Some(cursor)) = (&self.current_filter().await?, &mut next.cursor) else {
             let named = self.named();
             // Each processed execution is counted exactly once, so the counts give the position in the list.
             let done = usize::try_from(progress.success_count + progress.error_count).unwrap_or(usize::MAX);
@@ -90,6 +105,11 @@ impl Targets<'_> {
         *cursor = Cursor { slot, workflow_id, sort_key: sort_key.to_vec(), started_until: cursor.started_until };
         next.is_last = slot >= u32::from(SLOTS);
         next.pending = runs(page).map(target).collect();
+        if let Some(plan) = self.plan.as_ref().filter(|plan| plan.count_max > 0) {
+            let left = usize::try_from(plan.count_max - next.success_count - next.error_count).unwrap_or(0);
+            next.is_last |= next.pending.len() >= left;
+            next.pending.truncate(left);
+        }
         if next.is_extrapolated {
             // Runs are spread evenly over the slots. The slot of the cursor has been begun.
             let found = next.success_count + next.error_count + i64::try_from(next.pending.len()).unwrap_or(0);
@@ -105,14 +125,49 @@ impl Targets<'_> {
     /// # Errors
     /// Fails if the workflow's shard did not respond.
     pub async fn successors(&self, of: &Target) -> Result<Vec<Target>, Rejection> {
-        let (Some(filter), Some(since)) = (&self.filter, of.open_since) else { return Ok(Vec::new()) };
-        let filter = filter
-            .clone()
+        let (Some(filter), Some(since)) = (self.current_filter().await?, of.open_since) else { return Ok(Vec::new()) };
+        let filter = Arc::unwrap_or_clone(filter)
             .and("WorkflowId", Check::Equal(Value::Text(of.workflow_id.clone())))
             .and("StartTime", Check::Order(Order::GreaterEqual, Value::Time(since.into())));
         let slot = u32::from(slot_of(self.namespace_id, &of.workflow_id));
         let page = self.scan(&filter, ScanPosition { slot, ..ScanPosition::default() }, slot + 1, since).await?;
         Ok(runs(page).map(target).collect())
+    }
+
+    /// Returns what must hold when the operation reaches `run`, or `None` if the job has no filter.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if the run is known to be gone. Also fails if a shard or a broker did not respond.
+    pub async fn condition(&self, run: &Target) -> Result<Option<Box<BatchCondition>>, Rejection> {
+        let Some(mut filter) = self.current_filter().await? else { return Ok(None) };
+        if filter.bytes() > CONDITION_BYTES_MAX {
+            let only = Filter::default()
+                .and("WorkflowId", Check::Equal(Value::Text(run.workflow_id.clone())))
+                .and("RunId", Check::Equal(Value::Text(run.run_id.clone())));
+            let deadline = Call::internal().work_deadline();
+            let page = self.frontend.visibility().list(self.namespace_id, &only, 1, Bytes::new(), deadline).await?;
+            let record = runs(page).next().ok_or_else(|| not_found("the run has been deleted"))?;
+            filter = Arc::new(filter.shortened_for(&record));
+        }
+        Ok(Some(Box::new(BatchCondition {
+            run_id: run.run_id.clone(),
+            filter: filter.to_string(),
+            // A preview does not show the workflows that have reused an id.
+            replaceable_until: if self.plan.is_some() { 0 } else { self.started },
+            activities: self.plan.as_ref().and_then(|plan| plan.activities.clone()),
+        })))
+    }
+
+    /// Returns the job's filter, resolved with the workers that are present now.
+    async fn current_filter(&self) -> Result<Option<Arc<Filter>>, Rejection> {
+        let Some(filter) = &self.filter else { return Ok(None) };
+        let mut known = self.resolved.lock().await;
+        if known.as_ref().is_none_or(|(at, _)| at.elapsed() >= WORKERS_AGE_MAX) {
+            let deadline = Call::internal().work_deadline();
+            let resolved = self.frontend.namespace_data().resolve_workers(self.namespace_id, filter, deadline).await?;
+            *known = Some((Instant::now(), resolved.map_or_else(|| Arc::clone(filter), Arc::new)));
+        }
+        Ok(known.as_ref().map(|(_, filter)| Arc::clone(filter)))
     }
 
     /// Returns whether the job deletes executions. A deletion applies to every matching run, whereas other operations
@@ -129,27 +184,45 @@ impl Targets<'_> {
         started_until: i64,
     ) -> Result<ListPage, Rejection> {
         let scan = Scan { from: Some(from), end_slot, every_run: self.deletes(), started_until };
-        self.visibility.scan(self.namespace_id, filter, scan, PAGE_EXECUTIONS, Call::internal().work_deadline()).await
+        self.frontend
+            .visibility()
+            .scan(self.namespace_id, filter, scan, PAGE_EXECUTIONS, Call::internal().work_deadline())
+            .await
     }
 
-    /// Returns the request's executions without duplicates. A workflow is reset once, even if several runs are listed.
+    /// Returns the listed executions without duplicates. A workflow is reset once, even if several runs are listed.
     fn named(&self) -> Vec<Target> {
         let resets = matches!(self.request.operation, Some(Operation::ResetOperation(_)));
         let kind = request::target_kind(self.request.operation.as_ref());
         let mut seen = BTreeSet::new();
-        let executions = self.request.executions.iter();
-        executions
-            .filter(|named| seen.insert((named.workflow_id.as_str(), if resets { "" } else { named.run_id.as_str() })))
-            .map(|named| Target {
-                workflow_id: kind.encode(&named.workflow_id),
-                run_id: named.run_id.clone(),
-                open_since: None,
-            })
+        let planned =
+            self.plan.iter().flat_map(|plan| &plan.runs).map(|it| (&it.business_id, &it.run_id, it.open_since));
+        let listed = self.request.executions.iter().map(|it| (&it.workflow_id, &it.run_id, None)).chain(planned);
+        listed
+            .filter(|&(id, run_id, _)| seen.insert((id.as_str(), if resets { "" } else { run_id.as_str() })))
+            .map(|(id, run_id, open_since)| Target { workflow_id: kind.encode(id), run_id: run_id.clone(), open_since })
             .collect()
     }
 }
 
-fn runs(page: ListPage) -> impl Iterator<Item = Visibility> {
+/// Returns the latest start time of the matches of `filter`, in Unix nanoseconds.
+///
+/// # Errors
+/// Fails if a shard did not respond.
+pub async fn newest_start(
+    visibility: &VisibilityClient,
+    namespace_id: &str,
+    filter: &Filter,
+    deadline: Instant,
+) -> Result<Option<i64>, Rejection> {
+    let attribute = Attribute { name: "StartTime".into(), kind: Kind::Datetime };
+    let newest_first = Filter { order_by: vec![Sort { attribute, descending: true }], ..filter.clone() };
+    let page = visibility.list(namespace_id, &newest_first, 1, Bytes::new(), deadline).await?;
+    Ok(runs(page).next().as_ref().map(start_time))
+}
+
+/// Returns the records of a page.
+pub fn runs(page: ListPage) -> impl Iterator<Item = Visibility> {
     page.rows.into_iter().filter_map(|row| row.visibility)
 }
 
@@ -157,7 +230,8 @@ fn start_time(run: &Visibility) -> i64 {
     run.start_time.as_ref().map_or(0, nanos)
 }
 
-fn target(run: Visibility) -> Target {
+/// Converts a row of a scan.
+pub fn target(run: Visibility) -> Target {
     let open_since = matches!(run.status(), Status::Running | Status::Paused).then(|| start_time(&run));
     Target { workflow_id: run.workflow_id, run_id: run.run_id, open_since }
 }

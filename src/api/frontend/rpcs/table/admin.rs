@@ -31,7 +31,7 @@ rpcs! {
         ResumeCluster {
             types: ResumeClusterRequest => ResumeClusterResponse,
             handler: resume_cluster(request, deadline), status: Served, moving: Local,
-            permission: ClusterAdmin, audit: Always, ids: [force, allow_outbound], response: Actual,
+            permission: ClusterAdmin, audit: Always, ids: [force, allow_outbound, delete_expired], response: Actual,
             scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
         }
         HoldCluster {
@@ -293,6 +293,31 @@ rpcs! {
             permission: ClusterAdmin, audit: Always, ids: [namespace, workflow_id], response: Actual,
             scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
         }
+        ListBlockedWork {
+            types: ListBlockedWorkRequest => ListBlockedWorkResponse,
+            handler: list_blocked_work(frontend, request, deadline), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Reserved(1 << 20),
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
+        }
+        DescribeWorkflowProblems {
+            types: DescribeWorkflowProblemsRequest => DescribeWorkflowProblemsResponse,
+            handler: describe_workflow_problems(frontend, request, deadline), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Actual,
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
+        }
+        RetryWorkflowTask {
+            types: RetryWorkflowTaskRequest => RetryWorkflowTaskResponse,
+            handler: retry_workflow_task(frontend, request, deadline), status: Served, moving: Local,
+            permission: NamespaceWrite, target: execution(execution), audit: Always, response: Actual,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
+        }
+        PreviewSchedule {
+            types: PreviewScheduleRequest => PreviewScheduleResponse,
+            handler: preview_schedule(frontend, request), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Actual,
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
+        }
         SetConcurrencyLimit {
             types: SetConcurrencyLimitRequest => SetConcurrencyLimitResponse,
             handler: set_concurrency_limit(frontend, request, claims, deadline), status: Served, moving: Local,
@@ -307,11 +332,35 @@ rpcs! {
             ids: [task_queue, workflow_type, queue_max, key_default_max, keys, all], response: Actual,
             scope: Namespace, quota: Execution(0), priority: Normal, metadata: Write, long_poll: Never,
         }
+        PreviewRetention {
+            types: PreviewRetentionRequest => PreviewRetentionResponse,
+            handler: preview_retention(frontend, request, deadline), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Actual,
+            scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
+        }
+        ConfirmRetention {
+            types: ConfirmRetentionRequest => ConfirmRetentionResponse,
+            handler: confirm_retention(frontend, request, deadline), status: Served, moving: Local,
+            permission: NamespaceAdmin, audit: Always, ids: [periods, without_archival], response: Actual,
+            scope: Namespace, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
+        }
         ListTaskQueues {
             types: ListTaskQueuesRequest => ListTaskQueuesResponse,
             handler: list_task_queues(frontend, request, deadline), status: Served, moving: Local,
             permission: NamespaceRead, audit: Never, response: Reserved(1 << 20),
             scope: Namespace, quota: Execution(3), priority: Normal, metadata: Read, long_poll: Never,
+        }
+        ParseFilter {
+            types: ParseFilterRequest => ParseFilterResponse,
+            handler: parse_filter(frontend, request), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Actual,
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Read, long_poll: Never,
+        }
+        PreviewBatch {
+            types: PreviewBatchRequest => PreviewBatchResponse,
+            handler: preview_batch(frontend, request, deadline), status: Served, moving: Local,
+            permission: NamespaceRead, audit: Never, response: Reserved(1 << 20),
+            scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
         }
         DescribeUsage {
             types: DescribeUsageRequest => DescribeUsageResponse,

@@ -124,7 +124,7 @@ rpcs! {
         RespondWorkflowTaskCompleted {
             types: RespondWorkflowTaskCompletedRequest => RespondWorkflowTaskCompletedResponse,
             handler: respond_workflow_task_completed, status: Served, moving: Report,
-            permission: NamespaceWrite or TASKS, target: commands, audit: Never, response: Actual,
+            permission: NamespaceWrite or TASKS, target: commands, audit: IfTargeted, response: Actual,
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
             held: Waits,
         }
@@ -683,7 +683,7 @@ rpcs! {
         CreateSchedule {
             types: CreateScheduleRequest => CreateScheduleResponse,
             handler: create_schedule, status: Served, moving: Write,
-            permission: NamespaceWrite, audit: Never, response: Actual,
+            permission: NamespaceWrite, target: created_schedule, audit: IfTargeted, response: Actual,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Cached, long_poll: Never,
         }
         DescribeSchedule {
@@ -695,14 +695,14 @@ rpcs! {
         UpdateSchedule {
             types: UpdateScheduleRequest => UpdateScheduleResponse,
             handler: update_schedule, status: Served, moving: Write,
-            permission: NamespaceWrite, audit: Never, response: Actual,
+            permission: NamespaceWrite, target: updated_schedule, audit: IfTargeted, response: Actual,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
         PatchSchedule {
             types: PatchScheduleRequest => PatchScheduleResponse,
             handler: patch_schedule, status: Served, moving: Write,
-            permission: NamespaceWrite, audit: Never, response: Actual,
+            permission: NamespaceWrite, target: patched_schedule, audit: IfTargeted, response: Actual,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
             held: Accepted,
         }

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use bristlecone_base::memory::CacheShare;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Poll;
-use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister};
+use bristlecone_proto::node::{FlowKey, LevelBacklog, Offer, OfferedTask, PollRegister, SpillRequest, SpilledFlow};
 use bristlecone_proto::record::{ConcurrencyLimit, LimitOwner};
 
+use super::super::Followup;
 use super::*;
 
 const GROUPS: [u64; 2] = [2, 3];
@@ -206,4 +208,35 @@ fn raising_or_removing_a_limit_dispatches_waiting_tasks() {
     assert_eq!((raised.matches.len(), raised.requests.len()), (2, 0));
     let removed = fixture.set(None);
     assert_eq!(removed.matches.iter().map(|matched| matched.ticket).collect::<Vec<_>>(), [None; 3]);
+}
+
+#[test]
+fn a_key_waits_for_its_recall_but_not_for_a_silent_shard() {
+    let mut fixture = Fixture::new(None, Some(1));
+    fixture.offer(2, &task("acme", 3), 2);
+    let first = fixture.polls(2).remove(0);
+    let flow = FlowKey { fairness_key: "acme".into(), priority: 3, ..FlowKey::default() };
+    let spilled = vec![SpilledFlow { flow: Some(flow.clone()), tasks: Some(4) }];
+    fixture.report(PermitReport { group_id: 3, sequence: 2, spilled, ..PermitReport::default() });
+    assert_eq!(fixture.brokers.take_followup(), None);
+    let status = fixture.brokers.describe_limit(&queue().key(), &["acme".into()], 0, fixture.now, WALL);
+    assert_eq!((status.keys[0].waiting, status.keys[0].throttle()), (5, Throttle::Key));
+
+    assert!(fixture.finish(first).is_empty());
+    let recall = SpillRequest { queue: Some(queue().key()), group_id: 3, spill: Vec::new(), recall: vec![flow] };
+    assert_eq!(fixture.brokers.take_followup(), Some(Followup::Spill(recall)));
+    fixture.now += Duration::from_secs(5);
+    let work = fixture.set(Some(ConcurrencyLimit { key_default_max: Some(1), ..ConcurrencyLimit::default() }));
+    assert_eq!((keys(&work.matches), work.requests[0].group_ids.as_slice()), (vec!["acme"], &[3][..]));
+}
+
+#[test]
+fn a_limiter_that_exceeds_the_memory_account_does_not_evict_its_queue() {
+    let mut fixture = Fixture::new(None, Some(1));
+    fixture.brokers.share = Mutex::new(CacheShare::alone(1 << 20));
+    let running = (0..10_000).map(|key| (key.to_string(), 1)).collect();
+    fixture.report(PermitReport { group_id: 2, sequence: 2, running, ..PermitReport::default() });
+    fixture.offer(2, &task("new", 3), 1);
+    fixture.brokers.trim(fixture.now);
+    assert_eq!(keys(&fixture.polls(1)), ["new"]);
 }

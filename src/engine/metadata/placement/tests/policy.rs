@@ -144,7 +144,9 @@ fn random_changes_converge_to_the_best_spread() {
                     assert_eq!(model.share(node), (0, 0));
                     model.revive();
                 }
-                2 => drop(model.configure(|it| it.replication_factor = Some(rng.random_range(0..3_u32) * 2 + 1))),
+                2 => drop(model.configure(|it| {
+                    (it.replication_factor, it.force) = (Some(rng.random_range(0..3_u32) * 2 + 1), true);
+                })),
                 3 => {
                     let region = format!("r{}", rng.random_range(0..regions));
                     drop(model.configure(|it| it.preferred_region = Some(region)));
@@ -271,12 +273,18 @@ fn a_split_that_cannot_finish_holds_up_only_its_own_shard() {
     assert!((4..=6).all(|node| model.share(node).0 > 0));
 }
 
-/// Returns a shard on nodes 1 to 3 that has begun to replace the lost node 3 with node 4, during a stuck split.
-fn rebuilding_during_a_split() -> Model {
-    let mut model = Model::new(4, 1, 3);
+/// Returns a shard on nodes 1 to 3 whose split has begun.
+fn splitting(nodes: u64) -> Model {
+    let mut model = Model::new(nodes, 1, 3);
     model.write(&Key::Cluster, &Cluster { next_group_id: SHARD + 1, ..model.view.cluster.clone() });
     model.put(Shard { end_slot: 1_024, ..model.shard() }).unwrap();
     model.call(Kind::BeginSplit(model.shard())).unwrap();
+    model
+}
+
+/// Returns a shard on nodes 1 to 3 that has begun to replace the lost node 3 with node 4, during a stuck split.
+fn rebuilding_during_a_split() -> Model {
+    let mut model = splitting(4);
     model.silence(&[3], REBUILD_AFTER_DEFAULT);
     assert_eq!(model.next_move(), None, "the split may be about to end");
     model.actual().cannot_split = true;
@@ -290,6 +298,46 @@ fn a_stuck_split_does_not_hold_up_a_rebuild() {
     model.settle();
     assert_eq!((model.shard().replicas, model.shard().current_move), (vec![1, 2, 4], None));
     assert!(model.shard().current_split.is_some());
+}
+
+#[test]
+fn a_stuck_split_keeps_no_voter_that_is_leaving_full_or_stalled() {
+    let voters_after = |nodes, fault: fn(&mut Model)| {
+        let mut model = splitting(nodes);
+        fault(&mut model);
+        assert_eq!(model.next_move(), None, "the split may be about to end");
+        model.actual().cannot_split = true;
+        model.settle();
+        model.shard().replicas
+    };
+    assert_eq!(voters_after(4, |model| model.set([3], Leaving)), [1, 2, 4]);
+    assert_eq!(voters_after(3, |model| model.set([3], Leaving)), [1, 2]);
+    assert_eq!(voters_after(4, |model| model.observed.full = [3].into()), [1, 2, 4]);
+    assert_eq!(voters_after(4, |model| model.actual().stalled = [(3, REBUILD_AFTER_DEFAULT)].into()), [1, 2, 4]);
+}
+
+#[test]
+fn a_silence_is_saved_in_ten_steps_and_dropped_when_it_ends() {
+    let mut model = Model::new(4, 1, 3);
+    let mut saved = Vec::new();
+    for seconds in 0..2_000 {
+        model.silence(&[3], Duration::from_secs(seconds));
+        if let Some(save) = silences_to_save(&model.view, &model.observed) {
+            model.call(Kind::SaveSilences(save)).unwrap();
+            saved.push(model.view.cluster.silent_seconds[&3]);
+        }
+    }
+    assert_eq!(saved, Vec::from_iter((60..=600).step_by(60)));
+    model.revive();
+    assert!(silences_to_save(&model.view, &model.observed).unwrap().silent_seconds.is_empty());
+}
+
+#[test]
+fn lowering_the_replication_factor_to_one_needs_force() {
+    let mut model = Model::new(3, 1, 3);
+    assert!(model.configure(|it| it.replication_factor = Some(1)).unwrap_err().contains("--force"));
+    model.configure(|it| (it.replication_factor, it.force) = (Some(1), true)).unwrap();
+    model.configure(|it| it.replication_factor = Some(1)).expect("nothing changes");
 }
 
 #[test]
@@ -475,7 +523,8 @@ fn a_freeze_stops_all_but_needed_moves_and_the_forecast_shows_the_rest() {
 #[test]
 fn an_unsafe_request_to_move_is_refused_with_the_reason() {
     type Prepare = fn(&mut Model);
-    let cases: [(Prepare, u64, &str); 7] = [
+    let cases: [(Prepare, u64, &str); 8] = [
+        (|model| model.actual().holders = [4].into(), 4, "deleting an old replica"),
         (|_| (), 5, "share a zone"),
         (|_| (), 2, "already has"),
         (|_| (), 9, "not an active member"),

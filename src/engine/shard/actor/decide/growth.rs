@@ -2,10 +2,10 @@
 
 use bristlecone_machine::input::{Class, Properties};
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
-use bristlecone_machine::{Row, Step, Usage};
+use bristlecone_machine::{Row, Run, Step, Usage};
 use bristlecone_proto::Message;
-use bristlecone_proto::entity::Input;
 use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{Input, import};
 
 use crate::shard::quotas::Work;
 
@@ -20,12 +20,39 @@ pub fn change(step: &Step) -> Usage {
     change.unwrap_or_default()
 }
 
-/// Returns the kind of work that a step of `bytes` is, or `None` if it is always accepted.
-pub fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work> {
+/// Returns the kind of work that a step of `bytes` is, and the usage that it needs room for. Returns `None` if it is
+/// always accepted. A step that stages a part of a run needs room for the rest too.
+pub fn demand(input: &Input, step: &Step, bytes: usize) -> Option<(Work, Usage)> {
+    let change = change(step);
+    match rest_of_staged_run(input, step) {
+        Some(rest) => Some((Work::New, change + rest)),
+        None => Some((work(input, step, change, bytes)?, change)),
+    }
+}
+
+/// If the step stages a part of a run, returns what the later steps are known to add.
+fn rest_of_staged_run(input: &Input, step: &Step) -> Option<Usage> {
+    let next = step.next.as_ref()?;
+    let staging = next.record.as_ref()?.staging.as_ref()?;
+    match input.kind.as_ref()? {
+        Kind::Stage(stage) => {
+            let replaces_open_run = next.current().is_some_and(Run::is_running);
+            Some(Usage { stored_bytes: stage.expected_bytes.max(0), open_runs: (!replaces_open_run).into() })
+        }
+        Kind::Import(import) => match import.kind.as_ref()? {
+            import::Kind::Run(part) => (part.run_id == staging.run_id)
+                .then(|| Usage { stored_bytes: part.expected_bytes.max(0), open_runs: 0 }),
+            import::Kind::Schedule(_) | import::Kind::Discard(_) | import::Kind::Remove(_) => None,
+        },
+        _ => None,
+    }
+}
+
+fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work> {
     let (kind, is_small) = (input.kind.as_ref()?, bytes <= SMALL_BYTES);
-    let deletes = step.rows.iter().any(|row| matches!(row, Row::PurgeRun { .. }));
+    let deletes = step.rows.iter().any(|row| matches!(row, Row::PurgeRun { .. } | Row::Schedule(None)));
     let closes_quietly = change.open_runs < 0 && change.stored_bytes <= SMALL_BYTES as i64;
-    if closes_quietly || (change.stored_bytes <= 0 && (is_small || deletes)) {
+    if closes_quietly || (change.stored_bytes <= 0 && change.open_runs <= 0 && (is_small || deletes)) {
         return None;
     }
     let creates = step.rows.iter().any(|row| matches!(row, Row::Visibility { before: None, .. }));

@@ -86,8 +86,8 @@ impl Stepper<'_> {
                     return Err(Discarded::Failed(error));
                 }
                 let change = growth::change(&step);
-                if let Some(work) = growth::work(input, &step, change, batch.bytes_len() - start)
-                    && let Err(error) = self.quotas.check(key.namespace_id(), quotas, work, change)
+                if let Some((work, needed)) = growth::demand(input, &step, batch.bytes_len() - start)
+                    && let Err(error) = self.quotas.check(key.namespace_id(), quotas, work, needed)
                 {
                     batch.roll_back(savepoint);
                     namespace.metrics.counter("quota_rejections", &[("quota", error.label())], &[]).increment(1);

@@ -55,7 +55,7 @@ impl Actor {
                 if cached.queries.len() >= limit.max(1) {
                     let reply = reply::rejected(reply::busy_workflow(
                         "consistent query buffer is full, this may be caused by too many queries and workflow not able \
-                         to process query fast enough",
+                         to process query fast enough (setting: history.MaxBufferedQueryCount)",
                     ));
                     return self.pending.reply(query.respond, reply);
                 }

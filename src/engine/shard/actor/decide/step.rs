@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | Prepare | Checks the namespace and the quarantine, and builds the state machine's context | Yes |
 //! | Decide | Runs the state machine, and checks its result against the mode, the metadata and the memory budget | Yes |
-//! | Append | Adds the rows to the pending batch, within the limits and quotas | Yes |
+//! | Append | Adds the rows to the pending batch, within the limits and quotas, and with their audit records | Yes |
 //! | Install | Makes the cached entity and the shard's other components match those rows | No |
 //!
 //! The first three borrow the entity once, in a [`Stepper`]. The installation needs the whole actor.
@@ -20,7 +20,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::Clock;
 
-use super::{Actor, accepts, soft};
+use super::{Actor, accepts, batch, soft};
 use crate::loader::WrittenHistory;
 use crate::metadata::{MetaView, NamespaceEntry};
 use crate::shard::cache::CachedEntity;
@@ -32,7 +32,7 @@ use crate::shard::pending::PendingBatch;
 use crate::shard::proposer::Proposer;
 use crate::shard::quotas::ShardQuotas;
 use crate::shard::ready::ReadyQueue;
-use crate::shard::{CallError, EntityKey, ShardContext, memory, updates};
+use crate::shard::{CallError, EntityKey, ShardContext, audit, memory, updates};
 
 /// The effects of a step that matter to waiting callers.
 #[derive(Debug, Default)]
@@ -123,7 +123,7 @@ impl Actor {
             }
             return rejected(reply::namespace_not_found(&id.namespace));
         };
-        let (settings, lookup) = (self.ctx.dynamic.for_namespace(&namespace.record.name), Lookup::new(&meta));
+        let (settings, lookup) = (self.ctx.dynamic.for_namespace(namespace.original_name()), Lookup::new(&meta));
         let request = StepRequest { mode, key, id, input, now, namespace, settings: &settings, lookup: &lookup };
 
         let Self { entities, ctx, proposer, pending, quotas, ready, passed_barrier, .. } = self;
@@ -288,12 +288,24 @@ impl Actor {
 impl<'a> Stepper<'a> {
     fn run(mut self, meta: &MetaView, caller_timeout_ms: u64) -> Result<Appended, Discarded> {
         let context = self.prepare(meta, caller_timeout_ms)?;
+        batch::check_condition(&self.cached.entity, self.request.input, meta).map_err(Discarded::Rejected)?;
         let step = self.decide(&context)?;
-        self.append(step)
+        let input = self.request.input;
+        let removals = audit::admit(self.ctx, || audit::of_step(meta, &self.cached.entity, input, &step));
+        let removes = !removals.map_err(Discarded::Failed)?.is_empty();
+        let appended = self.append(step)?;
+        if removes {
+            // Appending may have replaced the step with a rejection.
+            self.pending.record_removals(audit::of_step(meta, &self.cached.entity, input, &appended.step));
+        }
+        Ok(appended)
     }
 
     fn prepare(&mut self, meta: &MetaView, caller_timeout_ms: u64) -> Result<StepContext<'a>, Discarded> {
         let StepRequest { input, now, namespace, settings, lookup, .. } = self.request;
+        // A held cluster sends no messages. Actions stay buffered, where a pause or a deletion still stops them.
+        let schedule_starts_max =
+            if meta.is_held() { 0 } else { memory::schedule_starts_max(&self.ctx.memory, &self.cached.entity, input) };
         let context = StepContext {
             now,
             seed: self.ctx.entropy.next(),
@@ -301,7 +313,7 @@ impl<'a> Stepper<'a> {
             namespace: &namespace.for_machine,
             namespaces: lookup,
             caller_timeout_ms,
-            schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &self.cached.entity, input),
+            schedule_starts_max,
             feature_level: self.proposer.raise_feature_level(meta.cluster.feature_level),
             request_id_version: meta.cluster.restore.as_ref().map_or(0, |restore| restore.request_id_version),
         };

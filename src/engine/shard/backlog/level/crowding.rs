@@ -1,21 +1,18 @@
-//! Keeps a fairness key that is at its concurrency limit from blocking the overflow flow.
+//! Keeps a fairness key that is at its rate limit from blocking the overflow flow.
 //!
 //! The overflow flow offers its oldest tasks regardless of their keys. Tasks that cannot start would fill that window
 //! for as long as their key has a backlog, so a key that crowds it is moved to a flow of its own.
 
 use std::collections::BTreeMap;
 
-use super::{FLOWS_MAX, FlowId, Level, OFFERED_SHARE_MIN};
-
-/// Maximum number of flows in a level, including those of separated keys.
-const FLOWS_WITH_SEPARATED_MAX: usize = 2 * FLOWS_MAX;
+use super::{FLOWS_EXTENDED_MAX, FlowId, Level, OFFERED_SHARE_MIN};
 
 impl Level {
     /// If the overflow flow on one side of the ramp has more tasks than it can offer, separates the key that has the
     /// most tasks on offer in it. Returns whether it did, in which case there is room for more offers.
     pub fn separate_crowding_key(&mut self, is_ramped: bool) -> bool {
         // A read in flight has already assigned its rows to flows.
-        if self.is_reading() || self.flows.len() >= FLOWS_WITH_SEPARATED_MAX {
+        if self.is_reading() || self.flows.len() >= FLOWS_EXTENDED_MAX {
             return false;
         }
         let overflow_id = FlowId { is_ramped, key: None };

@@ -186,7 +186,7 @@ impl Commands {
         } else {
             self.shell.histories(&line.or("id", "wf"), &self.names.id(&line.or("run", "")))
         };
-        Reset { request: Some(request), runs, ..Reset::default() }
+        Reset { request: Some(request), runs, may_cross_namespaces: !line.has("tenant"), ..Reset::default() }
     }
 
     fn start(&mut self, line: &Line) -> StartWorkflowExecutionRequest {

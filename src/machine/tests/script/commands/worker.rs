@@ -4,6 +4,7 @@
 //! `activity id=a1 …`, `cancel-activity event=5`, `child id=…`, `signal-external to=…`, `cancel-external to=…`,
 //! `marker name=m`, `upsert word=x`, `memo note=x`, `complete result=1`, `fail message=m`, `cancel`,
 //! `continue-as-new`, `message id=…`, `nexus …` and `cancel-nexus event=5`.
+//! `local-failure name=m data={'a':1}` is a marker with a failure, and with JSON details in single quotes.
 //!
 //! They can also be update messages: `accept u1`, `reject u1 message=m` and `respond u1 result=1`. Their message ids
 //! are `accept-u1` and so on. `lost` includes the original request. `body=` overrides the body's type, and
@@ -26,7 +27,8 @@ use bristlecone_proto::temporal::api::command::v1::{
     UpsertWorkflowSearchAttributesCommandAttributes,
 };
 use bristlecone_proto::temporal::api::common::v1::{
-    ActivityType, Memo, SearchAttributes, WorkerVersionStamp, WorkflowExecution, WorkflowType,
+    ActivityType, Memo, MeteringMetadata, Payload, Payloads, SearchAttributes, WorkerVersionStamp, WorkflowExecution,
+    WorkflowType,
 };
 use bristlecone_proto::temporal::api::enums::v1::{CommandType, ParentClosePolicy, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
@@ -65,6 +67,9 @@ impl Commands {
             force_create_new_workflow_task: line.has("force"),
             page_number: line.number("page").unwrap_or(0) as i32,
             intermediate_page: line.has("more"),
+            metering_metadata: line
+                .number("local-retries")
+                .map(|count| MeteringMetadata { nonfirst_local_activity_execution_attempts: count as u32 }),
             binary_checksum: line.or("checksum", ""),
             worker_version_stamp: line.value("build").map(|build_id| WorkerVersionStamp {
                 build_id: build_id.into(),
@@ -133,6 +138,7 @@ impl Commands {
                     scheduled_event_id: line.number("event").unwrap_or(0),
                 }),
             ),
+            "local-failure" => (CommandType::RecordMarker, A::RecordMarkerCommandAttributes(local_failure(line))),
             "marker" => (
                 CommandType::RecordMarker,
                 A::RecordMarkerCommandAttributes(RecordMarkerCommandAttributes {
@@ -405,5 +411,18 @@ fn message(line: &Line) -> Message {
         protocol_instance_id: id.into(),
         body: (name != "none").then(|| Any { type_url: format!("type.googleapis.com/{name}"), value }),
         ..Message::default()
+    }
+}
+
+fn local_failure(line: &Line) -> RecordMarkerCommandAttributes {
+    let detail = |key: &str| {
+        let data = line.value(key)?.replace('\'', "\"").into();
+        Some((key.to_owned(), Payloads { payloads: vec![Payload { data, ..Payload::default() }] }))
+    };
+    RecordMarkerCommandAttributes {
+        marker_name: line.or("name", ""),
+        details: ["data", "meta", "type"].into_iter().filter_map(detail).collect(),
+        failure: Some(Failure::default()),
+        ..RecordMarkerCommandAttributes::default()
     }
 }

@@ -28,6 +28,8 @@ pub(super) struct Loaded {
     pub header: BTreeMap<String, String>,
     /// How far the run's virtual time is ahead of real time, in nanoseconds.
     pub time_offset: i64,
+    /// Whether the operation may come from an imported history.
+    pub is_imported: bool,
 }
 
 /// Returns the operation of a call and the memory that an attempt needs, or `None` if its rows are missing.
@@ -44,6 +46,7 @@ pub(super) fn load(
     let Some(batch) = rows.get(&Key::history(&key.run_id, operation.scheduled_batch_id).encode(slot))? else {
         return Ok(None);
     };
+    let is_imported = head.has_imported_events();
     // The input refers to the whole batch, and the request may hold a copy of the input.
     let bytes = ATTEMPT_BYTES + 2 * batch.len();
     let event = find_event(EventPage { batches: vec![batch], ..EventPage::default() }, key.number);
@@ -63,5 +66,5 @@ pub(super) fn load(
     };
     let attempt = state.map_or(0, |state| state.attempt);
     let time_offset = head.time_skipping.map_or(0, |skipping| skipping.offset);
-    Ok(Some((Loaded { operation, attempt, input, header, time_offset }, bytes)))
+    Ok(Some((Loaded { operation, attempt, input, header, time_offset, is_imported }, bytes)))
 }

@@ -30,7 +30,10 @@ impl Report {
             Reply::Completed { result, links } => Self::completed(result, link::to_temporal(&links)),
             Reply::Started { token, .. } if token.len() > limits.nexus.token_bytes_max => {
                 let (length, limit) = (token.len(), limits.nexus.token_bytes_max);
-                let message = format!("invalid operation token: length exceeds allowed limit ({length}/{limit})");
+                let message = format!(
+                    "invalid operation token: length exceeds allowed limit ({length}/{limit}) \
+                     (setting: component.nexusoperations.limit.operation.token.length)"
+                );
                 Self::unusable(message, "invalid-operation-token")
             }
             Reply::Started { token, links } => {
@@ -69,7 +72,7 @@ impl Report {
     }
 
     pub fn too_large() -> Self {
-        Self::unusable(HttpError::ResponseTooLarge.to_string(), "response-too-large")
+        Self::unusable(format!("{} (setting: limit.blobSize.error)", HttpError::ResponseTooLarge), "response-too-large")
     }
 
     /// Reports that nothing was sent because of the server's settings. The operation's description shows the message.

@@ -3,7 +3,7 @@
 use bristlecone_api::frontend::annotate_types;
 use bristlecone_base::proto_json;
 use bristlecone_engine::nexus::payload;
-use bristlecone_machine::nexus::system::decode_input;
+use bristlecone_machine::nexus::system::{check_allowed, decode_input};
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{Reference, RequestIdReference};
@@ -33,12 +33,13 @@ async fn send(call: &Call<'_>, loaded: &Loaded, deadline: Instant) -> Result<Res
     let namespace = call.services.ctx.metadata.view().namespace_by_id(&caller.namespace_id).cloned();
     let namespace = namespace.ok_or_else(|| reply::namespace_not_found(&caller.namespace))?;
     let mut request = decode_input(loaded.input.as_ref(), proto_json::decode_nested)?;
+    check_allowed(&request, &call.services.ctx.dynamic.for_namespace(&caller.namespace).core)?;
     request.namespace.clone_from(&caller.namespace);
     request.request_id.clone_from(request_id);
     request.links = vec![link_to_caller(call)];
     annotate_types(request.search_attributes.as_mut(), &namespace.record);
     let target = EntityId::new(&caller.namespace_id, &caller.namespace, EntityKind::Workflow, &request.workflow_id);
-    let response = call.services.router.call(&target, request, deadline).await?;
+    let response = call.services.router.initiated_by(caller.clone()).call(&target, request, deadline).await?;
     // The signal's event may still be buffered, so the link names the request instead of an event id.
     let signal =
         RequestIdReference { request_id: request_id.clone(), event_type: EventType::WorkflowExecutionSignaled.into() };

@@ -4,6 +4,7 @@ import { h } from '../../lib/dom.js';
 import { truncate } from '../../lib/format.js';
 import { payloadValue } from '../../lib/payloads.js';
 import { icon } from '../../lib/ui.js';
+import { blockedMessage } from './blocked-messages.js';
 
 /** The search attribute. */
 export const STUCK = 'BristleconeStuck';
@@ -12,6 +13,7 @@ export const STUCK = 'BristleconeStuck';
 export const named = (text) => h('code', { title: text }, truncate(text, 80));
 
 // `mark` is the label in lists. `text` takes the reason's subject. `actions` are keys of `ACTIONS` in batch/actions.js.
+// A schedule's `run` says which of its runs to look at.
 const CAUSES = new Map(Object.entries({
   WorkflowTaskNondeterministic: {
     section: 'tasks', mark: 'Task failing', actions: ['reset', 'terminate'],
@@ -21,7 +23,7 @@ const CAUSES = new Map(Object.entries({
   WorkflowTaskFailing: {
     section: 'tasks', mark: 'Task failing', actions: ['reset', 'terminate'],
     text: (type) => ['The workflow task of ', named(type), ' keeps failing.'],
-    remedy: 'Deploy a fix, and the runs continue by themselves. If a bad result is in their history, reset them.',
+    remedy: 'Deploy a fix, and then retry now. If a bad result is in their history, reset them.',
   },
   WorkflowTaskTimingOut: {
     section: 'tasks', mark: 'Task failing', actions: ['reset', 'terminate'],
@@ -38,6 +40,21 @@ const CAUSES = new Map(Object.entries({
     text: (type) => ['Activity ', named(type), ' was paused by an operator or a workflow rule.'],
     remedy: 'It is not attempted again until it is unpaused.',
   },
+  WorkflowRunsFailing: {
+    section: 'runs', mark: 'Runs failing', actions: ['terminate'],
+    text: (type) => ['Three runs or more of ', named(type), ' have failed or timed out in a row.'],
+    remedy: 'A retry policy or a cron schedule keeps starting new ones. Deploy a fix, and the next run uses it.',
+  },
+  LocalActivityFailing: {
+    section: 'retries', mark: 'Retrying', actions: ['terminate'],
+    text: (type) => ['Local activity ', named(type), ' has failed three times or more, and is being retried.'],
+    remedy: 'Fix the cause. The next attempt starts when the timer of its backoff fires.',
+  },
+  LocalActivityRetrying: {
+    section: 'retries', mark: 'Retrying', actions: ['terminate'],
+    text: (type) => ['Workers keep retrying a local activity of ', named(type), ' within its workflow task.'],
+    remedy: 'They do not report these failures. Look for them in the workers’ logs.',
+  },
   NexusOperationFailing: {
     section: 'retries', mark: 'Retrying', actions: ['cancel', 'terminate'],
     text: (endpoint) => ['Calls to Nexus endpoint ', named(endpoint), ' keep failing, and are being retried.'],
@@ -50,15 +67,27 @@ const CAUSES = new Map(Object.entries({
   },
   ScheduleRunsFailing: {
     mark: 'Runs failing', text: () => 'Three runs or more have failed or timed out since one completed.',
+    run: 'failed', remedy: 'Fix the workflow, and then backfill the times that need a run.',
   },
   ScheduleSkipping: {
     mark: 'Skipping', text: () => 'Three actions or more in a row were skipped, because an earlier run is still open.',
+    run: 'open', remedy: 'Fix or end that run.',
+  },
+  ScheduleBackedUp: {
+    mark: 'Backed up', text: () => 'Three actions or more are waiting for an earlier run to close.',
+    run: 'open',
+    remedy: 'Fix or terminate that run. If every run takes this long, change the spec or the overlap policy.',
+  },
+  ScheduleInvalid: {
+    mark: 'Invalid', text: () => 'The server cannot use the schedule’s spec, so no action becomes due.',
+    remedy: 'Edit the schedule, and check its time zone.',
   },
   ScheduleStartsFailing: {
-    mark: 'Starts failing', text: (message) => `Three starts or more in a row were rejected: ${message}`,
+    mark: 'Starts failing', text: (message) => `Its starts keep being rejected: ${message}`,
   },
   SchedulePausedByFailure: {
     mark: 'Run failed', text: () => 'A run failed, and the schedule’s policy paused it.',
+    run: 'failed', remedy: 'Fix the workflow, and then unpause the schedule.',
   },
 }));
 
@@ -66,6 +95,8 @@ const CAUSES = new Map(Object.entries({
 export function explain(reason) {
   const [cause, ...rest] = reason.split(':');
   const subject = rest.join(':');
+  const blocked = blockedMessage(cause, subject);
+  if (blocked) return { section: 'messages', mark: 'Blocked', actions: [], cause, subject, ...blocked };
   // A newer node may know more causes.
   const known = CAUSES.get(cause) ?? { section: 'retries', mark: 'Stuck', actions: [], text: () => named(reason) };
   return { ...known, cause, subject, sentence: known.text(subject) };

@@ -5,18 +5,21 @@ import { h, replace } from '../../lib/dom.js';
 import { formatCount, quote, truncate } from '../../lib/format.js';
 import { decodeLabels, payloadValue } from '../../lib/payloads.js';
 import { href, runHref } from '../../lib/router.js';
-import { button, card, emptyState, idText, live, pageHeader, table, time } from '../../lib/ui.js';
+import { button, card, emptyState, idText, live, notice, pageHeader, table, time } from '../../lib/ui.js';
 import { ACTIONS, chooseAction, startAction } from '../batch/actions.js';
-import { attributesOfFailure } from '../run/events.js';
+import { UNKNOWN_WORKERS } from '../run/dispatch.js';
+import { attributesOfFailure, markerOf } from '../run/events.js';
+import { blockedCards, loadBlockedWork, loadWaitingWork, waitingCard } from './blocked-work.js';
 import { STUCK, explain, reasonsOf, stuckBadge } from './causes.js';
-import { queuesWithoutWorker } from './no-worker.js';
+import { endRamp, queuesWithoutWorker } from './no-worker.js';
+import { retryTasks } from './retry-tasks.js';
 
 /** @import { Message } from '../../lib/api.js' */
 
 /** @type {[string, string][]} */
 const SECTIONS = [
   ['tasks', 'Failing workflow tasks'], ['retries', 'Activities and Nexus operations'], ['workers', 'No worker'],
-  ['callbacks', 'Failing callbacks'],
+  ['runs', 'Failing runs'], ['messages', 'Blocked messages'], ['callbacks', 'Failing callbacks'],
 ];
 // `id` is the section of the console that lists them. Standalone Nexus operations have none.
 const WORKFLOWS = { id: 'workflows', count: 'CountWorkflowExecutions', nouns: ['workflow', 'workflows'] };
@@ -28,6 +31,10 @@ const OPERATIONS = { count: 'CountNexusOperationExecutions', nouns: ['standalone
 const COUNTED_BACKLOG_MAX = 1000;
 /** The number of groups in each section that show a failure. */
 const EXAMPLES_MAX = 5;
+/** The runs of a group whose failures are read: half of them the newest, and half the oldest. */
+const SAMPLED_RUNS = 10;
+/** How long a group's failures are shown before they are read again. */
+const EXAMPLES_MS = 60_000;
 const SCHEDULES_MAX = 20;
 
 /** Renders the page. */
@@ -37,7 +44,23 @@ export function render(root, context) {
   const examples = new Map();
   const subtitle = 'Runs that are not making progress, grouped by cause, and schedules that keep failing.';
   replace(root, pageHeader({ title: 'Needs attention', subtitle }), body);
-  live(body, { load: () => load(namespace, signal), view: (found) => view(context, found, examples), signal });
+  const loadAll = () => Promise.all([load, loadBlockedWork, loadWaitingWork].map((part) => part(namespace, signal)));
+  const viewAll = ([found, blocked, waiting]) => {
+    const [first, last] = [blockedCards(namespace, blocked), waitingCard(namespace, waiting)];
+    const cards = [...first, ...view(context, found, examples), last].filter(Boolean);
+    return cards.length > 0 ? cards : emptyState('Nothing needs attention',
+      'Nothing keeps failing, nothing is blocked or quarantined, and every waiting task has a worker.');
+  };
+  live(body, { load: loadAll, view: viewAll, signal });
+}
+
+/** Returns the number of problems on the page, and whether there may be more. Throws like `rpc`. */
+export async function countProblems(namespace, signal) {
+  const [{ groups, schedules, workers }, blocked] =
+    await Promise.all([load(namespace, signal), loadBlockedWork(namespace, signal)]);
+  const count = groups.length + (schedules.schedules?.length ?? 0) + blocked.problems;
+  const mayLackWorkers = workers.isPartial || workers.unknown.length > 0;
+  return { count, hasMore: Boolean(schedules.nextPageToken || blocked.hasMoreQuarantined || mayLackWorkers) };
 }
 
 async function load(namespace, signal) {
@@ -57,37 +80,40 @@ async function load(namespace, signal) {
       return Promise.all((activityQueue ? [WORKFLOWS, ACTIVITIES] : [WORKFLOWS]).map(counted));
     }
     // Even a list of one reads the whole backlog, unless its kind of run is rare. So it is the last resort.
-    const has = async (list) => Boolean((await optional(list, { query, pageSize: 1 })).executions);
+    const has = (list) =>
+      optional(list, { query, pageSize: 1 }).then((page) => Boolean(page.executions || page.nextPageToken));
     const hasActivities = activityQueue && await has('ListActivityExecutions');
     const hasWorkflows = !hasActivities || await has('ListWorkflowExecutions');
     return [hasWorkflows && WORKFLOWS, hasActivities && ACTIVITIES].filter(Boolean).map((kind, _, kinds) =>
       ({ ...group, kind, count: backlog, nouns: ['', kinds.length > 1 ? `tasks, some of ${kind.nouns[1]}` : 'tasks'] }));
   };
   const withoutWorker = async () => {
-    const { groups, isPartial } = await queuesWithoutWorker(namespace, signal);
-    return { groups: (await Promise.all(groups.map(waiting))).flat(), isPartial };
+    const { groups, ...rest } = await queuesWithoutWorker(namespace, signal);
+    return { groups: (await Promise.all(groups.map(waiting))).flat(), ...rest };
   };
   const [schedules, workers, ...others] = await Promise.all([
     optional('ListSchedules', { query: `${STUCK} IS NOT NULL`, maximumPageSize: SCHEDULES_MAX }),
     withoutWorker(), ...[WORKFLOWS, ACTIVITIES, OPERATIONS].map(marked),
   ]);
   const groups = [...others.flat(), ...workers.groups].filter((group) => group.count > 0);
-  return { groups: groups.sort((a, b) => b.count - a.count), schedules, hasMoreQueues: workers.isPartial };
+  return { groups: groups.sort((a, b) => b.count - a.count), schedules, workers };
 }
 
-function view(context, { groups, schedules, hasMoreQueues }, examples) {
+function view(context, { groups, schedules, workers }, examples) {
   const page = (...rest) => href('namespaces', context.params.namespace, ...rest);
   const section = ([id, title]) => {
     const own = groups.filter((group) => group.section === id);
-    const more = id === 'workers' && hasMoreQueues &&
+    const more = id === 'workers' && workers.isPartial &&
       h('a', { href: page('task-queues') }, 'More task queues may lack a worker');
     const items = own.map((group, index) => groupView(context, group, index < EXAMPLES_MAX && examples));
     const list = h('ul', { class: 'groups' }, items);
     return (own.length > 0 || more) && card({ title, flush: true, actions: more }, list);
   };
-  const cards = [...SECTIONS.map(section), schedules.schedules && schedulesView(page, schedules)].filter(Boolean);
-  return cards.length > 0 ? cards : emptyState('Nothing needs attention',
-    'No workflow task, activity, callback or schedule keeps failing, and every waiting task has a worker.');
+  const unknown = workers.unknown.length > 0 &&
+    notice('info', `It is not known yet whether task queue${workers.unknown.length > 1 ? 's' : ''} `,
+      `${truncate(workers.unknown.join(', '), 200)} `,
+      workers.unknown.length > 1 ? 'have workers. ' : 'has a worker. ', UNKNOWN_WORKERS);
+  return [unknown, ...SECTIONS.map(section), schedules.schedules && schedulesView(page, schedules)];
 }
 
 function groupView(context, group, examples) {
@@ -109,37 +135,77 @@ function groupView(context, group, examples) {
     kind.id && actionButtons(context, group));
 }
 
-function actionButtons(context, { kind, query, actions, cause, subject, activityQueue }) {
+function actionButtons(context, { kind, query, count, actions, cause, subject, activityQueue, ramp }) {
   const activityType = cause?.startsWith('Activity') ? subject : undefined;
-  const target = { kind: kind.id, query, activityType, activityQueue };
+  const target = { kind: kind.id, query, activityType, activityQueue, cause };
   const options = { small: true, disabled: denied(context.params.namespace, 'write') };
   const offer = (name) => {
     const action = ACTIONS[kind.id][name];
     const onclick = () => startAction(context, target, name);
     return action && button(action.label, { ...options, kind: action.danger && 'danger', onclick });
   };
-  return h('div', { class: 'row' }, actions.map(offer),
+  const retry = cause?.startsWith('WorkflowTask') &&
+    button('Retry now', { ...options, onclick: () => retryTasks(context.params.namespace, { query, count }) });
+  return h('div', { class: 'row' }, retry,
+    ramp && button('End the ramp', { ...options, onclick: () => endRamp(context.params.namespace, ramp) }),
+    actions.map(offer),
     button('More…', { ...options, onclick: () => chooseAction(context, target) }));
 }
 
-/** Returns an element that shows the failure of one of the group's runs, which is loaded once and later. */
+/** Returns an element that shows the distinct failures of some of the group's runs, which are loaded later. */
 function example({ params: { namespace }, signal }, group, key, examples) {
-  if (!examples.has(key)) examples.set(key, loadExample(namespace, group, signal).catch(() => null));
-  const element = h('div', { class: 'example', key: 'example', keep: true });
-  examples.get(key).then((found) => found?.message && replace(element,
-    idText(found.workflowId, runHref(namespace, found.workflowId, found.runId)), ': ', truncate(found.message, 300)));
+  const known = examples.get(key);
+  const isOutdated = !known || Date.now() - known.time > EXAMPLES_MS ||
+    (known.count !== group.count && group.count <= SAMPLED_RUNS);
+  if (isOutdated) {
+    const failures = sampleFailures(namespace, group, signal).catch(() => [null]);
+    examples.set(key, { time: Date.now(), count: group.count, failures });
+  }
+  const { time: loaded, failures } = examples.get(key);
+  const element = h('div', { class: 'example', key: `example ${loaded}`, keep: true });
+  failures.then((found) => replace(element, failuresView(namespace, found, group.count)));
   return element;
 }
 
-async function loadExample(namespace, { query, cause, subject, section }, signal) {
+/** An entry of `sample` is `null` if its run could not be read. */
+function failuresView(namespace, sample, count) {
+  const text = ({ type, message }) => truncate([type, message].filter(Boolean).join(': '), 300);
+  const distinct = [...Map.groupBy(sample.filter((run) => run && text(run)), text)];
+  const line = ([failure, runs]) => h('div', null, h('strong', null, `${runs.length}×`), ` ${failure} `,
+    idText(runs[0].workflowId, runHref(namespace, runs[0].workflowId, runs[0].runId)));
+  const caveat = sample.includes(null) ? 'Some failures could not be read.'
+    : distinct.length > 0 && sample.length < count && `From a sample of ${sample.length}. Other runs may differ.`;
+  return [distinct.sort(([, a], [, b]) => b.length - a.length).map(line), caveat && h('p', { class: 'hint' }, caveat)];
+}
+
+async function sampleFailures(namespace, group, signal) {
+  const list = (order) => rpc('ListWorkflowExecutions',
+    { namespace, query: `${group.query} ORDER BY StartTime ${order}`, pageSize: SAMPLED_RUNS / 2 }, { signal });
+  const listed = (await Promise.all(['DESC', 'ASC'].map(list))).flatMap(({ executions = [] }) => executions);
+  const runs = new Map(listed.map(({ execution }) => [execution.runId, execution]));
+  return Promise.all([...runs.values()].map((run) => loadExample(namespace, group, run, signal).catch(() => null)));
+}
+
+async function loadExample(namespace, { cause, subject, section }, execution, signal) {
   const call = (method, request) => rpc(method, { namespace, ...request }, { signal });
-  const [{ execution }] = (await call('ListWorkflowExecutions', { query, pageSize: 1 })).executions;
-  const withMessage = async (failure) =>
-    failure && { ...execution, ...attributesOfFailure(await decodeLabels(failure, { namespace, signal })) };
+  const withMessage = async (failure) => failure && {
+    ...execution, type: failure.applicationFailureInfo?.type,
+    ...attributesOfFailure(await decodeLabels(failure, { namespace, signal })),
+  };
   if (section === 'tasks') {
     const { history } = await call('GetWorkflowExecutionHistoryReverse', { execution, maximumPageSize: 10 });
     const failed = history.events.map((event) => event.workflowTaskFailedEventAttributes).find(Boolean);
     return withMessage(cause !== 'WorkflowTaskTimingOut' && failed?.failure);
+  }
+  if (section === 'messages' || cause === 'LocalActivityRetrying') return undefined;
+  if (section === 'runs') {
+    const { history } = await call('GetWorkflowExecutionHistory', { execution, maximumPageSize: 1 });
+    return withMessage(history.events[0].workflowExecutionStartedEventAttributes.continuedFailure);
+  }
+  if (cause === 'LocalActivityFailing') {
+    const { history } = await call('GetWorkflowExecutionHistoryReverse', { execution, maximumPageSize: 50 });
+    const markers = history.events.map((event) => event.markerRecordedEventAttributes);
+    return withMessage(markers.find((marker) => marker?.failure && markerOf(marker)?.name === subject)?.failure);
   }
   const run = await call('DescribeWorkflowExecution', { execution });
   if (section === 'callbacks') {

@@ -4,7 +4,6 @@ import { rpc } from '../../lib/api.js';
 import { h, patch } from '../../lib/dom.js';
 import { quote } from '../../lib/format.js';
 import { reasonsOf, stuckBadge } from './causes.js';
-import { queuesWithoutWorker } from './no-worker.js';
 
 const NO_WORKER = { mark: 'No worker', sentence: 'A task of this run is on a queue that no worker is polling.' };
 
@@ -18,7 +17,7 @@ export function withStuckMarks({ params: { namespace }, signal }, list) {
   const ask = async () => {
     if (isAsking) return;
     isAsking = true;
-    waiting = await withoutWorker(namespace, shown, signal).catch(() => new Set());
+    waiting = await withoutWorker(namespace, shown, signal).catch(() => waiting);
     isAsking = false;
     if (signal.aborted) return;
     for (const run of shown) {
@@ -40,9 +39,8 @@ export function withStuckMarks({ params: { namespace }, signal }, list) {
 /** Returns the ids of those runs that wait for a queue without a worker. */
 async function withoutWorker(namespace, runs, signal) {
   const open = runs.filter((run) => !run.closeTime).map((run) => quote(run.execution.runId));
-  const { groups = [] } = open.length > 0 ? await queuesWithoutWorker(namespace, signal) : {};
-  if (groups.length === 0) return new Set();
-  const query = `RunId IN (${open.join(', ')}) AND (${groups.map((group) => `(${group.query})`).join(' OR ')})`;
+  if (open.length === 0) return new Set();
+  const query = `RunId IN (${open.join(', ')}) AND BristleconeNoWorker IS NOT NULL`;
   const { executions = [] } = await rpc('ListWorkflowExecutions', { namespace, query }, { signal });
   return new Set(executions.map((run) => run.execution.runId));
 }

@@ -1,7 +1,8 @@
-// Finds the task queues whose tasks no worker takes, and builds the filters for the runs that wait for them.
+// Finds the task queues whose tasks no worker takes, and describes them. The server decides which runs wait for them.
 
-import { rpc } from '../../lib/api.js';
+import { identity, rpc } from '../../lib/api.js';
 import { quote } from '../../lib/format.js';
+import { confirm, toast } from '../../lib/ui.js';
 import { versionText } from '../run/dispatch.js';
 import { named } from './causes.js';
 
@@ -10,7 +11,6 @@ import { named } from './causes.js';
 const QUEUE_PAGES_MAX = 10;
 /** Each group costs a count, so only the largest backlogs get one. */
 const GROUPS_MAX = 20;
-const PINNED = 'TemporalWorkflowVersioningBehavior = "Pinned"';
 // A Nexus task has no row, and its caller appears under its own cause.
 const KINDS = new Map([
   ['TASK_KIND_WORKFLOW', { prefix: 'WorkflowTask', type: 'TASK_QUEUE_TYPE_WORKFLOW', tasks: 'workflow tasks' }],
@@ -19,19 +19,22 @@ const KINDS = new Map([
 
 /**
  * Returns a group for each queue without a worker, largest `backlog` first. `isPartial` is set if there may be more.
- * @returns {Promise<{groups: Object[], isPartial: boolean}>}
+ * `unknown` names the queues of which the server cannot tell yet.
+ * @returns {Promise<{groups: Object[], unknown: string[], isPartial: boolean}>}
  */
 export async function queuesWithoutWorker(namespace, signal) {
   const queues = [];
+  const unknown = new Set();
   let nextPageToken;
   for (let pages = 0; pages === 0 || (nextPageToken && pages < QUEUE_PAGES_MAX); pages++) {
     const page = await rpc('ListTaskQueues', { namespace, pageSize: 1000, nextPageToken }, { signal });
     queues.push(...(page.queues ?? []).filter(({ state, kind }) => state === 'STATE_NO_WORKER' && KINDS.has(kind)));
+    page.queues?.filter(({ state }) => state === 'STATE_UNKNOWN').forEach(({ name }) => unknown.add(name));
     nextPageToken = page.nextPageToken;
   }
   queues.sort((a, b) => b.total.backlogCount - a.total.backlogCount);
   const groups = await Promise.all(queues.slice(0, GROUPS_MAX).map((queue) => groupOf(namespace, queue, signal)));
-  return { groups, isPartial: Boolean(nextPageToken) || queues.length > GROUPS_MAX };
+  return { groups, unknown: [...unknown], isPartial: Boolean(nextPageToken) || queues.length > GROUPS_MAX };
 }
 
 async function groupOf(namespace, { name, kind, total, versions = {} }, signal) {
@@ -43,26 +46,34 @@ async function groupOf(namespace, { name, kind, total, versions = {} }, signal) 
     actions: isActivity ? ['move', 'terminate'] : ['terminate'],
     backlog: unpolled.reduce((sum, [, load]) => sum + Number(load.backlogCount), 0),
     since: unpolled.map(([, load]) => load.oldestTaskTime).sort()[0],
-    query: `BristleconeWaitingFor = ${quote(`${prefix}:${name}`)}`,
+    query: `BristleconeNoWorker = ${quote(`${prefix}:${name}`)}`,
   };
-  if (!total.pollers) {
+  const names = unpolled.map(([version]) => version);
+  if (!total.pollers && !names.some(Boolean)) {
     return {
       ...group, sentence: ['No worker is polling task queue ', named(name), ` for ${tasks}.`],
       remedy: 'Start a worker, or check the queue’s name.',
     };
   }
-  // Other versions have workers. An action on this group must not reach the runs that go to those.
-  const names = unpolled.map(([version]) => version);
   const request = { namespace, taskQueue: { name }, taskQueueType: type };
   const { versioningInfo: routing = {} } = await rpc('DescribeTaskQueue', request, { signal });
-  const current = versionText(routing.currentDeploymentVersion);
-  const ramping = routing.rampingVersionPercentage > 0 ? versionText(routing.rampingDeploymentVersion) : current;
-  const pinned = `${PINNED} AND TemporalWorkerDeploymentVersion IN (${names.map(quote).join(', ')})`;
-  const takesUnpinned = names.includes(current) || names.includes(ramping);
+  const isRamping =
+    routing.rampingVersionPercentage > 0 && names.includes(versionText(routing.rampingDeploymentVersion));
   const shown = names.map((version, index) => [index > 0 && ' or ', version ? named(version) : 'the unversioned code']);
   return {
-    ...group, query: `${group.query} AND (${pinned}${takesUnpinned ? ` OR NOT ${PINNED}` : ''})`,
+    ...group, actions: ['version', ...group.actions],
+    ramp: isRamping && (routing.rampingDeploymentVersion ?? routing.currentDeploymentVersion)?.deploymentName,
     sentence: ['No worker of ', shown, ' is polling task queue ', named(name), ` for ${tasks}.`],
-    remedy: 'Start a worker of that version, or make a version that has workers the current one.',
+    remedy: isRamping
+      ? `A ramp sends ${routing.rampingVersionPercentage} % of the workflows there. Start a worker, or end the ramp.`
+      : 'Start a worker of that version, or move the runs to a version that has workers.',
   };
+}
+
+/** Asks, and then ends the ramp of a deployment. */
+export async function endRamp(namespace, deploymentName) {
+  const action = () => rpc('SetWorkerDeploymentRampingVersion', { namespace, deploymentName, identity: identity() });
+  const message = ['The tasks of deployment ', named(deploymentName), ` in namespace ${namespace} go to its current ` +
+    'version, also those that are waiting. Pinned workflows stay on their version.'];
+  if (await confirm({ title: 'End the ramp?', confirmLabel: 'End the ramp', message, action })) toast('Ramp ended');
 }

@@ -1,58 +1,57 @@
-// The dialogs that start a batch operation. Each shows how many executions it affects before it can be submitted.
+// The dialogs that start a batch operation. Each shows the server's preview, and binds the job to it.
 
-import { Code, identity, requestIds, rpc } from '../../lib/api.js';
+import { identity, requestIds, rpc } from '../../lib/api.js';
 import { h, replace } from '../../lib/dom.js';
-import { narrow, splitQuery } from '../../lib/filter.js';
-import { plural, quote, truncate } from '../../lib/format.js';
+import { formatCount, plural, truncate } from '../../lib/format.js';
 import { codeBlock, encodeInput } from '../../lib/payloads.js';
 import { href, navigate } from '../../lib/router.js';
 import { button, dialog, errorText, formDialog, notice } from '../../lib/ui.js';
-import { INPUT_FIELD } from '../run/query-tab.js';
-
-/** @import { Message } from '../../lib/api.js' */
+import { INPUT_FIELDS } from '../run/query-tab.js';
+import { pendingTypes, resetPoints, versions } from './suggestions.js';
 
 /**
- * @typedef {Object} Target Either `query` or `runs` is set.
+ * @typedef {Object} Target
  * @property {'workflows'|'activities'} kind
- * @property {string} [query] a filter, which may be empty
- * @property {Object[]} [runs] `WorkflowExecutionInfo` messages
+ * @property {string} query a filter, which may be empty
+ * @property {string[]} [runIds] if not empty, only these of the matching runs
  * @property {string} [activityType] the type to act on, if it is known
- * @property {string} [activityQueue] suggest only the types of activities on this queue
+ * @property {string} [activityQueue] act only on the activities of this queue
+ * @property {string} [cause] why the runs are stuck, if they are a group
  */
 
-/** @typedef {{visibilityQuery?: string, executions?: Message[]}} Scope One of the two is set. */
-
-/** The number of runs whose pending activities are suggested. */
-const SAMPLED_RUNS = 5;
-const IDS_SHOWN = 10;
+const IDS_SHOWN = 5;
 const REASON_FIELD = { name: 'reason', label: 'Reason', required: true, help: 'It is recorded with the operation.' };
 const selector = ({ type }) => (type ? { type } : { matchAll: true });
 const typeField = (target, types, required = false) => ({
   name: 'type', label: 'Activity type', required, options: types,
   value: target.activityType ?? (required && types.length === 1 ? types[0] : ''),
-  help: required ? 'Every pending activity of this type is affected.' : 'Leave it empty for all pending activities.',
+  help: !required && 'Leave it empty for all types.',
 });
 
-/** The actions by kind and name. `closedToo` marks those that the server also applies to closed runs. */
+/**
+ * The actions by kind and name. `type` is a `BatchOperationType`, and `closedToo` marks those that the server also
+ * applies to closed runs. `fields` gets the result of `suggest`, and `options` returns further fields of the `BatchPlan`.
+ */
 export const ACTIONS = {
   workflows: {
     retry: {
-      label: 'Retry activities now', usesTypes: true,
+      label: 'Retry activities now', type: 'RESET_ACTIVITY', suggest: pendingTypes,
       text: 'Activities that wait for a retry start at once, and count their attempts from 1 again. ' +
-        'A running attempt, even a healthy one, is told at its next heartbeat to stop, and then starts again.',
+        'Running attempts and paused activities are left alone.',
+      options: () => ({ activities: { isRetrying: true } }),
       fields: (target, types) => [typeField(target, types)],
       operation: (values) => ['resetActivitiesOperation', { ...selector(values), keepPaused: true }],
     },
     unpause: {
-      label: 'Unpause activities', usesTypes: true,
+      label: 'Unpause activities', type: 'UNPAUSE_ACTIVITY', suggest: pendingTypes,
       text: 'Paused activities start again. A workflow rule that paused them may do so again.',
       fields: (target, types) => [typeField(target, types)],
-      condition: 'TemporalPauseInfo IS NOT NULL',
       operation: (values) => ['unpauseActivitiesOperation', selector(values)],
     },
     move: {
-      label: 'Move activities', usesTypes: true,
-      text: 'Pending activities go to another task queue. Later ones use the queue that the workflow’s code names.',
+      label: 'Move activities', type: 'UPDATE_ACTIVITY_OPTIONS', suggest: pendingTypes,
+      text: 'Waiting activities go to another task queue. Later ones use the queue that the workflow’s code names.',
+      options: (_, target) => ({ activities: { taskQueue: target.activityQueue } }),
       // Without a type, activities that are fine on other queues would move too.
       fields: (target, types) =>
         [typeField(target, types, true), { name: 'queue', label: 'To task queue', required: true }],
@@ -60,53 +59,96 @@ export const ACTIONS = {
         { type, activityOptions: { taskQueue: { name: queue } }, updateMask: 'taskQueue.name' }],
     },
     signal: {
-      label: 'Signal', text: 'Each workflow receives the signal once. It cannot be taken back.',
-      fields: () => [{ name: 'signal', label: 'Signal name', required: true }, INPUT_FIELD],
-      operation: async ({ signal, input }, namespace) =>
-        ['signalOperation', { signal, input: await encodeInput(input, { namespace }) }],
+      label: 'Signal', type: 'SIGNAL_WORKFLOW',
+      text: 'Each workflow receives the signal once. It cannot be taken back.',
+      fields: () => [{ name: 'signal', label: 'Signal name', required: true }, ...INPUT_FIELDS],
+      operation: async ({ signal, input, ...format }, namespace) =>
+        ['signalOperation', { signal, input: await encodeInput(input, { namespace }, format) }],
     },
     reset: {
-      label: 'Reset', danger: true, closedToo: true,
+      label: 'Reset', type: 'RESET_WORKFLOW', suggest: resetPoints, danger: true, closedToo: true,
       text: 'A new run repeats the chosen workflow task and everything after it, including activities. ' +
-        'The current run is terminated.',
-      fields: () => [
+        'The current run is terminated. A run whose id another open workflow has reused is left alone.',
+      fields: ({ cause }, { types, builds }) => [
         {
-          name: 'point', label: 'Reset to', type: 'select', options: [
+          name: 'point', label: 'Reset to', type: 'select', required: true, options: [
+            { value: '', label: 'Choose a point' },
+            { value: 'firstActivity', label: 'Before the first activity of a type' },
+            { value: 'lastActivity', label: 'Before the last activity of a type' },
+            { value: 'buildId', label: 'Before the first task of a build' },
             { value: 'lastWorkflowTask', label: 'The last completed workflow task' },
             { value: 'firstWorkflowTask', label: 'The first workflow task' },
           ],
+          help: cause === 'WorkflowTaskNondeterministic' &&
+            'Choose a point before the step that changed. A later one keeps the mismatch.',
+        },
+        {
+          name: 'type', label: 'Activity type', required: true, options: types,
+          shownIf: ({ point }) => point.endsWith('Activity'),
+          help: 'The workflow task that scheduled it is repeated. Earlier ones are not.',
+        },
+        {
+          name: 'buildId', label: 'Build ID', required: true, options: builds,
+          shownIf: ({ point }) => point === 'buildId',
         },
         { name: 'reapply', label: 'Reapply later signals and updates', type: 'checkbox', value: true },
       ],
-      operation: ({ point, reapply }) => {
+      options: ({ point, type }) => point.endsWith('Activity') && { resetBeforeActivity: type },
+      operation: ({ point, buildId, reapply }) => {
         const excluded = reapply ? [] : ['SIGNAL', 'UPDATE'].map((name) => `RESET_REAPPLY_EXCLUDE_TYPE_${name}`);
-        return ['resetOperation', { options: { [point]: {}, resetReapplyExcludeTypes: excluded } }];
+        const target = point === 'buildId' ? { buildId } : { [point.replace('Activity', 'WorkflowTask')]: {} };
+        return ['resetOperation', { options: { ...target, resetReapplyExcludeTypes: excluded } }];
+      },
+    },
+    version: {
+      label: 'Change version', type: 'UPDATE_WORKFLOW_EXECUTION_OPTIONS', suggest: versions,
+      text: 'The runs move to another deployment version, whose code must be able to replay their histories.',
+      fields: (_, known) => [
+        {
+          name: 'behavior', label: 'Override', type: 'select', options: [
+            { value: 'pinned', label: 'Pin to one version' },
+            { value: 'autoUpgrade', label: 'Follow the current or ramping version' },
+            { value: 'none', label: 'None: as the workflow’s code says' },
+          ],
+        },
+        {
+          name: 'version', label: 'Deployment and build', required: true, options: known, pattern: '[^:]+:.+',
+          placeholder: 'deployment:build', shownIf: ({ behavior }) => behavior === 'pinned',
+        },
+      ],
+      operation: ({ behavior, version }) => {
+        const [deploymentName, buildId] = version.split(/:(.*)/);
+        const pinned = { behavior: 'PINNED_OVERRIDE_BEHAVIOR_PINNED', version: { deploymentName, buildId } };
+        const versioningOverride = { pinned: { pinned }, autoUpgrade: { autoUpgrade: true } }[behavior];
+        return ['updateWorkflowOptionsOperation',
+          { workflowExecutionOptions: { versioningOverride }, updateMask: 'versioningOverride' }];
       },
     },
     cancel: {
-      label: 'Request cancellation', danger: true,
+      label: 'Request cancellation', type: 'CANCEL_WORKFLOW', danger: true,
       text: 'Each workflow’s code is asked to stop, and may clean up first. This needs a running worker.',
       operation: () => ['cancellationOperation', {}],
     },
     terminate: {
-      label: 'Terminate', danger: true,
+      label: 'Terminate', type: 'TERMINATE_WORKFLOW', danger: true,
       text: 'The runs end at once, and their code cannot clean up. This cannot be undone.',
       operation: () => ['terminationOperation', {}],
     },
     delete: {
-      label: 'Delete', danger: true, closedToo: true,
+      label: 'Delete', type: 'DELETE_WORKFLOW', danger: true, closedToo: true,
       text: 'The runs and their histories are removed, and open ones are terminated first. This cannot be undone.',
       operation: () => ['deletionOperation', {}],
     },
   },
   activities: {
     cancel: {
-      label: 'Request cancellation', danger: true,
+      label: 'Request cancellation', type: 'CANCEL_ACTIVITY', danger: true,
       text: 'Waiting activities are canceled, and running ones are asked to stop.',
       operation: ({ reason }) => ['cancelActivitiesOperation', { reason }],
     },
     terminate: {
-      label: 'Terminate', danger: true, text: 'The activities end at once. This cannot be undone.',
+      label: 'Terminate', type: 'TERMINATE_ACTIVITY', danger: true,
+      text: 'The activities end at once. This cannot be undone.',
       operation: ({ reason }) => ['terminateActivitiesOperation', { reason }],
     },
   },
@@ -128,8 +170,6 @@ export function chooseAction(context, target) {
 /** Opens the dialog of one action for a `Target`, and then the page of the job. */
 export async function startAction({ params: { namespace }, signal }, target, name) {
   const action = ACTIONS[target.kind][name];
-  const scope = scopeOf(target, action);
-  const types = action.usesTypes && !target.activityType ? await activityTypes(namespace, target, scope, signal) : [];
   const isOff = target.kind === 'activities' && await rpc('DescribeNamespace', { namespace }).then(
     ({ namespaceInfo }) => !namespaceInfo.capabilities?.standaloneActivityBatchOperations, () => false);
   if (signal.aborted) return;
@@ -138,13 +178,15 @@ export async function startAction({ params: { namespace }, signal }, target, nam
       h('code', null, 'frontend.enableBatchOperationsForStandaloneActivities'), ' in the dynamic configuration.'));
     return;
   }
-  const count = counter(namespace, target.kind, action, scope);
+  const preview = await loadPreview(namespace, target, action, signal);
+  if (!preview) return;
   const jobIds = requestIds();
   const submit = async ({ reason, ...values }) => {
-    count.check();
+    if (!preview.plan) throw new Error('There is nothing to act on.');
     const [field, operation] = await action.operation({ reason, ...values }, namespace);
     const jobId = `${name}-${jobIds(values)}`;
-    const request = { namespace, jobId, reason, ...scope, [field]: { ...operation, identity: identity() } };
+    const visibilityQuery = JSON.stringify({ ...preview.plan, ...action.options?.(values, target) });
+    const request = { namespace, jobId, reason, visibilityQuery, [field]: { ...operation, identity: identity() } };
     try {
       await rpc('StartBatchOperation', request);
     } catch (error) {
@@ -153,91 +195,50 @@ export async function startAction({ params: { namespace }, signal }, target, nam
     }
     return href('namespaces', namespace, 'batch-operations', jobId);
   };
-  const [first, ...others] = [...(action.fields?.(target, types) ?? []), REASON_FIELD];
+  const [first, ...others] = [...(action.fields?.(target, preview.suggested) ?? []), REASON_FIELD];
   const url = await formDialog({
     title: action.label, submitLabel: action.label, cancelLabel: 'Go back', danger: action.danger, submit,
-    message: h('div', { class: 'stack' }, count.element, h('p', null, action.text), scopeView(scope)),
+    message: previewView(namespace, target, action, preview),
     fields: [{ ...first, autofocus: true }, ...others],
   });
   if (url && !signal.aborted) navigate(url);
 }
 
-/**
- * Returns the request's fields that select executions, narrowed as the server would, so that the count is right.
- * @returns {Scope}
- */
-function scopeOf({ query, runs }, { closedToo, usesTypes, condition }) {
-  // A change to an activity would let it run although its workflow is paused.
-  const statuses = usesTypes ? ['Running'] : ['Running', 'Paused'];
-  const applies = (run) => closedToo || statuses.some((status) => run.status.endsWith(status.toUpperCase()));
-  if (runs) return { executions: runs.filter(applies).map((run) => run.execution) };
-  const byStatus = !closedToo && `ExecutionStatus IN (${statuses.map(quote).join(', ')})`;
-  const conditions = [byStatus, condition].filter(Boolean).join(' AND ');
-  const own = splitQuery(query).condition;
-  // The server refuses a blank filter.
-  return { visibilityQuery: conditions ? narrow(own, conditions) : own || `WorkflowId != ${quote('')}` };
+/** Returns a `PreviewBatchResponse` with the `suggested` values, or `null` if it failed or the user has left. */
+async function loadPreview(namespace, target, action, signal) {
+  const status = h('div', { role: 'status' }, notice('neutral', 'Counting…'));
+  const element = dialog({ title: action.label }, status);
+  const { query, runIds } = target;
+  try {
+    const operation = `BATCH_OPERATION_TYPE_${action.type}`;
+    const preview = await rpc('PreviewBatch', { namespace, query, runIds, operation }, { signal });
+    if (preview.isForwarded) throw new Error(`Temporal serves namespace ${namespace}, so use Temporal’s tools.`);
+    const suggested = await action.suggest?.({ namespace, sample: preview.sample ?? [], signal }, target);
+    if (!element.open) return null;
+    element.close();
+    return { ...preview, suggested };
+  } catch (error) {
+    replace(status, notice('danger', `What this would affect is not known, so it cannot start. ${errorText(error)}`));
+    return null;
+  }
 }
 
-/** @param {Scope} scope */
-function scopeView({ visibilityQuery, executions = [] }) {
-  if (visibilityQuery) return codeBlock(visibilityQuery, { caption: 'The filter, applied as the job proceeds' });
-  const ids = executions.slice(0, IDS_SHOWN).map(({ workflowId }) => truncate(workflowId, 60));
-  if (executions.length > IDS_SHOWN) ids.push(`and ${executions.length - IDS_SHOWN} more`);
-  return ids.length > 0 && h('pre', { class: 'command' }, ids.join('\n'));
-}
-
-/**
- * Counts the executions. `check` throws unless the user has been shown that there are some, or that it is unknown.
- * @param {string} namespace
- * @param {Target['kind']} kind
- * @param {{closedToo?: boolean, danger?: boolean}} action
- * @param {Scope} scope
- */
-function counter(namespace, kind, { closedToo, danger }, { visibilityQuery: query, executions }) {
-  const element = h('div', { role: 'status' }, notice('neutral', 'Counting…'));
+function previewView(namespace, { kind, query }, { closedToo, danger, text }, preview) {
+  const { plan, count = 0, sample = [], isLowerBound, isEverything } = preview;
   const state = closedToo ? '' : 'open ';
   const [one, many] = kind === 'workflows' ? ['workflow', 'workflows'] : ['activity', 'activities'];
-  /** @type {string|null} */
-  let obstacle = 'Wait for the count.';
-  const show = (count) => {
-    obstacle = count > 0 ? null : 'There is nothing to act on.';
-    const amount = h('strong', null, plural(count, state + one, state + many));
-    replace(element, notice(danger && count > 0 ? 'warning' : 'info', 'This affects ', amount, '.'));
-  };
-  const failed = (error) => {
-    // A count of millions can time out, and must not make the action impossible.
-    obstacle = error.transient || error.code === Code.FAILED_PRECONDITION ? null : errorText(error);
-    replace(element, notice('danger', `The ${many} could not be counted. ${errorText(error)}`));
-  };
-  if (executions) show(executions.length);
-  else {
-    const method = kind === 'workflows' ? 'CountWorkflowExecutions' : 'CountActivityExecutions';
-    rpc(method, { namespace, query }).then(({ count = 0 }) => show(Number(count)), failed);
-  }
-  const check = () => {
-    if (obstacle) throw new Error(obstacle);
-  };
-  return { element, check };
-}
-
-/**
- * Returns the types of the pending activities of a few runs. They are only suggestions, so a failure yields none.
- * @param {string} namespace
- * @param {Target} target
- * @param {Scope} scope
- * @param {AbortSignal} signal
- */
-async function activityTypes(namespace, { activityQueue }, { visibilityQuery: query, executions }, signal) {
-  const options = { signal, timeoutMs: 3000 };
-  try {
-    const listed = query && await rpc('ListWorkflowExecutions', { namespace, query, pageSize: SAMPLED_RUNS }, options);
-    const sample = executions?.slice(0, SAMPLED_RUNS) ?? listed.executions?.map((run) => run.execution) ?? [];
-    const describe = (execution) => rpc('DescribeWorkflowExecution', { namespace, execution }, options);
-    const runs = await Promise.all(sample.map(describe));
-    const pending = runs.flatMap((run) => run.pendingActivities ?? [])
-      .filter((activity) => !activityQueue || activity.activityOptions?.taskQueue?.name === activityQueue);
-    return [...new Set(pending.map((activity) => activity.activityType.name))].sort();
-  } catch {
-    return [];
-  }
+  const amount = h('strong', null, isLowerBound && 'at least ', plural(count, state + one, state + many));
+  const ids = sample.slice(0, IDS_SHOWN).map(({ businessId }) => truncate(businessId, 60));
+  if (isLowerBound) ids.push('and more, too many to count');
+  else if (count > ids.length) ids.push(`and ${formatCount(count - ids.length)} more`);
+  const isAll = Boolean(plan && isEverything);
+  const bound = plan?.runs ? 'Only these are affected, and only if they still match at their turn.'
+    : `The job searches as it proceeds, so it may include ${many} that exist now and begin to match later.`;
+  return h('div', { class: 'stack' },
+    h('div', { role: 'status' }, notice(danger && plan ? (isAll ? 'danger' : 'warning') : 'info',
+      'This affects ', amount, ' in namespace ', h('strong', null, namespace), '.',
+      isAll && h('strong', null, ` That is all ${state}${many} of the namespace.`))),
+    h('p', null, text),
+    plan && [h('pre', { class: 'command' }, ids.join('\n')), h('p', { class: 'hint' }, bound)],
+    plan && query && codeBlock(plan.query, { caption: 'Filter' }));
 }

@@ -2,29 +2,27 @@
 
 import { denied } from '../../lib/api.js';
 import { h, patch } from '../../lib/dom.js';
-import { narrow } from '../../lib/filter.js';
-import { formatCount, quote } from '../../lib/format.js';
+import { formatCount } from '../../lib/format.js';
 import { button } from '../../lib/ui.js';
 import { chooseAction } from './actions.js';
 
 /** Returns the options of `searchableList`, with a column of checkboxes and the controls that act on them. */
 export function withBatchActions(context, list) {
-  const { params: { namespace }, query: url } = context;
+  const { params: { namespace } } = context;
   // By run id. A run stays selected if a refresh pushes it off the page.
   const selected = new Map();
   let shown = [];
+  /** @type {string|null} The query of the rows, once the server has accepted it. */
+  let listed = null;
   const controls = h('div', { class: 'row' });
   const id = (run) => run.execution.runId;
   const isAllSelected = () => shown.length > 0 && shown.every((run) => selected.has(id(run)));
-  const act = () => {
-    const [query, status] = [url.get('query') ?? '', url.get('status')];
-    const matching = { query: status ? narrow(query, `ExecutionStatus = ${quote(status)}`) : query };
-    chooseAction(context, { kind: 'workflows', ...(selected.size > 0 ? { runs: [...selected.values()] } : matching) });
-  };
+  const act = () => chooseAction(context, { kind: 'workflows', query: listed, runIds: [...selected.keys()] });
   const clear = () => select([...selected.values()], false);
   const update = () => {
     const label = selected.size > 0 ? `Act on ${formatCount(selected.size)} selected…` : 'Act on all matching…';
-    patch(controls, button(label, { small: true, icon: 'batch', disabled: denied(namespace, 'write'), onclick: act }),
+    const disabled = denied(namespace, 'write') ?? (listed === null && 'Needs a valid filter and its results');
+    patch(controls, button(label, { small: true, icon: 'batch', disabled, onclick: act }),
       selected.size > 0 && button('Clear selection', { small: true, kind: 'quiet', onclick: clear }));
     for (const box of /** @type {NodeListOf<HTMLInputElement>} */ (document.querySelectorAll('.select input'))) {
       box.checked = box.name ? selected.has(box.name) : isAllSelected();
@@ -49,8 +47,8 @@ export function withBatchActions(context, list) {
   const search = async (...request) => {
     const page = await list.search(...request);
     shown = page.rows;
-    // A selected run may have closed.
-    select(shown.filter((run) => selected.has(id(run))), true);
+    [listed] = request;
+    update();
     return page;
   };
   update();

@@ -22,10 +22,11 @@ const LABELS_BY_TYPE = {
 
 /**
  * Opens the form, and resolves to the new query, or to `null` if the user cancelled.
+ * @param {string} namespace
  * @param {() => Promise<Map<string, string>>} loadAttributes
  * @param {string} current the query so far, which the user may keep
  */
-export async function buildFilter(loadAttributes, current) {
+export async function buildFilter(namespace, loadAttributes, current) {
   let attributes;
   try {
     attributes = await loadAttributes();
@@ -44,7 +45,7 @@ export async function buildFilter(loadAttributes, current) {
   const submit = ({ join, keeps }) => {
     if (rows.size === 0) throw new Error('Add a condition.');
     const built = [...rows].map((row) => row.text()).join(` ${join} `);
-    return keeps ? narrow(current, join === 'OR' && rows.size > 1 ? `(${built})` : built) : built;
+    return keeps ? narrow(namespace, current, join === 'OR' && rows.size > 1 ? `(${built})` : built) : built;
   };
   const options = [{ value: 'AND', label: 'All conditions' }, { value: 'OR', label: 'Any condition' }];
   const help = h('code', null, current);

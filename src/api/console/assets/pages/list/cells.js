@@ -2,9 +2,10 @@
 
 import { serverNow } from '../../lib/api.js';
 import { h } from '../../lib/dom.js';
-import { formatDuration, quote, timeMs } from '../../lib/format.js';
+import { formatDuration, formatTime, quote, timeMs } from '../../lib/format.js';
 import { href } from '../../lib/router.js';
 import { idText, statusBadge, time } from '../../lib/ui.js';
+import { waitsForLimit } from '../run/start_queue.js';
 
 /** Returns a link to a task queue. */
 export function taskQueueLink(namespace, name) {
@@ -39,7 +40,7 @@ export function workflowTable(namespace, section) {
   return {
     key: (run) => `${run.execution.runId} ${section === 'archival' ? run.closeTime : ''}`,
     columns: [
-      { title: 'Status', cell: (run) => statusBadge(run.status) },
+      { title: 'Status', cell: (run) => [statusBadge(run.status), waitingMark(run)] },
       { title: 'Workflow ID', class: 'main', cell: (run) => runLink(run.execution) },
       { title: 'Run ID', class: 'optional', cell: (run) => shortRunId(run.execution) },
       { title: 'Type', class: 'secondary', cell: (run) => typeLink(run.type?.name) },
@@ -48,4 +49,14 @@ export function workflowTable(namespace, section) {
       { title: 'Duration', class: 'numeric', cell: (run) => elapsed(run.startTime, run.closeTime) },
     ],
   };
+}
+
+/** Returns the mark of an open run that has not begun, because of a workflow limit or a delay. */
+function waitingMark(run) {
+  const mark = (tone, text, title) => h('span', { class: `badge waiting tone-${tone}`, title }, text);
+  if (run.closeTime) return null;
+  if (waitsForLimit({ workflowExecutionInfo: run })) return mark('warning', 'At limit', 'It waits for a limit.');
+  const due = timeMs(run.executionTime) ?? 0;
+  const isDelayed = due > Math.max(timeMs(run.startTime) ?? 0, serverNow());
+  return isDelayed && mark('neutral', 'Delayed', `It begins at ${formatTime(due, { zone: true })}.`);
 }

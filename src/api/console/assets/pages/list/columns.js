@@ -4,7 +4,7 @@
 
 import { isAbort } from '../../lib/api.js';
 import { h } from '../../lib/dom.js';
-import { attributeText, splitQuery } from '../../lib/filter.js';
+import { attributeText, parseFilter } from '../../lib/filter.js';
 import { formatBytes, formatCount } from '../../lib/format.js';
 import { decodePayload, payloadSummary, payloadValue } from '../../lib/payloads.js';
 import { preference, setPreference } from '../../lib/preferences.js';
@@ -25,7 +25,8 @@ const DEFAULTS = new Map([
 /**
  * Returns `table` with the user's choice of `columns`, and with `tools`, the button that changes it.
  * @param {PageContext} context
- * @param {{columns: Object[]}} table has the default columns
+ * @param {{columns: Object[], search: (query: string, token?: string) => Promise<Object>}} table has the default
+ *   columns
  */
 export function chosenColumns({ params: { namespace }, query: url, signal }, table) {
   const key = `columns.${namespace}`;
@@ -39,11 +40,17 @@ export function chosenColumns({ params: { namespace }, query: url, signal }, tab
   const names = url.get('columns')?.split(',').slice(0, COLUMNS_MAX).map(unescapeName) ?? [...defaults.keys()];
   const link = (changes) =>
     href('namespaces', namespace, 'workflows', { ...Object.fromEntries(url), page: '', ...changes });
+  // Known before the first row is shown.
+  const clauses = { condition: '' };
+  const search = async (query, token) => {
+    Object.assign(clauses, await parseFilter(namespace, url.get('query')?.trim() ?? '', { signal }));
+    return table.search(query, token);
+  };
   const columns = names.map((name) => {
     const column = known.get(name) ?? attributeColumn(name);
     // A column that the user chose is not dropped in a narrow window.
     const style = url.has('columns') ? column.class?.replace('optional', '') : column.class;
-    return sortable({ ...column, class: style }, name, url.get('query') ?? '', link);
+    return sortable({ ...column, class: style }, name, clauses, link);
   });
   const choose = async () => {
     try {
@@ -58,7 +65,7 @@ export function chosenColumns({ params: { namespace }, query: url, signal }, tab
       if (!isAbort(error)) toast(errorText(error), 'danger');
     }
   };
-  return { ...table, columns, tools: button('Columns', { kind: 'quiet', onclick: choose }) };
+  return { ...table, search, columns, tools: button('Columns', { kind: 'quiet', onclick: choose }) };
 }
 
 /** The system attributes that are fields of a `WorkflowExecutionInfo`, besides those of the default columns. */
@@ -101,21 +108,21 @@ function attributeColumn(name) {
 }
 
 /** Makes a column's title a link that sorts descending, then ascending, and then restores the default order. */
-function sortable(column, name, query, link) {
-  const { condition, order } = splitQuery(query);
-  const [, sorted, direction = 'ASC'] = /^ORDER\s+BY\s+(`.*?`|[^\s,]+)(?:\s+(ASC|DESC))?/i.exec(order) ?? [];
-  const current = sorted?.replaceAll('`', '') === name ? direction.toUpperCase() : null;
-  const next = current ? { DESC: 'ASC' }[current] : 'DESC';
-  const target = link({ query: `${condition} ${next ? `ORDER BY ${attributeText(name)} ${next}` : ''}`.trim() });
+function sortable(column, name, clauses, link) {
+  const sort = () => clauses.sortedBy === name && (clauses.isDescending ? 'descending' : 'ascending');
   const onclick = (event) => {
     if (!column.isText?.()) return;
     event.preventDefault();
     toast('A Text attribute cannot be sorted by.', 'neutral');
   };
   // The table is rebuilt at each refresh, so the heading must be too.
-  const heading = () => h('a', { href: target, title: `Sort by ${name}`, 'data-focus': `sort-${name}`, onclick },
-    column.title, current && [' ', icon(current === 'ASC' ? 'up' : 'down')]);
-  return { ...column, heading, sort: { ASC: 'ascending', DESC: 'descending' }[current] };
+  const heading = () => {
+    const next = sort() ? clauses.isDescending && 'ASC' : 'DESC';
+    const query = `${clauses.condition} ${next ? `ORDER BY ${attributeText(name)} ${next}` : ''}`.trim();
+    return h('a', { href: link({ query }), title: `Sort by ${name}`, 'data-focus': `sort-${name}`, onclick },
+      column.title, sort() && [' ', icon(clauses.isDescending ? 'down' : 'up')]);
+  };
+  return { ...column, heading, sort };
 }
 
 function askForColumns(offered, shown, known) {

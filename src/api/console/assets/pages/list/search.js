@@ -3,7 +3,7 @@
 import { Code, rpc } from '../../lib/api.js';
 import { combobox } from '../../lib/combobox.js';
 import { h, patch } from '../../lib/dom.js';
-import { STATUSES, completions, narrow, splitQuery } from '../../lib/filter.js';
+import { STATUSES, completions, narrow, parseFilter } from '../../lib/filter.js';
 import { formatCount, quote, truncate } from '../../lib/format.js';
 import { payloadValue } from '../../lib/payloads.js';
 import { href, navigate } from '../../lib/router.js';
@@ -13,7 +13,6 @@ import { buildFilter } from './builder.js';
 import { isRefreshPaused, pagedTable } from './paged.js';
 import { savedViews } from './views.js';
 
-/** @import { Failure } from '../../lib/api.js' */
 /** @import { Child } from '../../lib/dom.js' */
 /** @import { PageContext } from '../../lib/router.js' */
 /** @import { PagedOptions } from './paged.js' */
@@ -51,13 +50,8 @@ export function searchableList({ params: { namespace }, query: url, signal }, li
     placeholder: `Filter, such as ${list.examples[0][1]}`,
   });
   const load = async (token) => {
-    try {
-      return await list.search(status ? narrow(query, `ExecutionStatus = ${quote(status)}`) : query, token);
-    } catch (error) {
-      // The error should describe the text that the user typed, so it comes from that text alone if possible.
-      if (status && /** @type {Failure} */ (error).code === Code.INVALID_ARGUMENT) await list.search(query);
-      throw error;
-    }
+    const selected = status ? await narrow(namespace, query, `ExecutionStatus = ${quote(status)}`, { signal }) : query;
+    return list.search(selected, token);
   };
   const failed = (error) => {
     if (error.code !== Code.INVALID_ARGUMENT || !(query || status) || url.has('page')) return list.failed?.(error);
@@ -69,14 +63,14 @@ export function searchableList({ params: { namespace }, query: url, signal }, li
       h('a', { class: 'button', href: link({ query: '', status: '' }) }, 'Clear the filter'))
     : list.empty());
   return [
-    searchForm(input, () => searchAttributes(namespace, list, signal), list, link, views.button),
+    searchForm(namespace, input, () => searchAttributes(namespace, list, signal), list, link, views.button),
     views.element,
     list.countMethod && statusCounts({ namespace, method: list.countMethod, query, status, link, signal }),
     pagedTable({ ...list, load, failed, empty, signal }),
   ];
 }
 
-function searchForm(input, loadAttributes, list, link, saveButton) {
+function searchForm(namespace, input, loadAttributes, list, link, saveButton) {
   let attributes = new Map();
   const choose = ({ label, start }) => {
     input.setRangeText(`${label} `, start, input.selectionEnd, 'end');
@@ -91,19 +85,26 @@ function searchForm(input, loadAttributes, list, link, saveButton) {
     attributes = await loadAttributes().catch(() => attributes);
     if (document.activeElement === input && input.value !== before) box.update();
   });
-  const onsubmit = (event) => {
+  const onsubmit = async (event) => {
     event.preventDefault();
     const text = input.value.trim();
-    navigate(link({ query: UUID.test(text) ? idQuery(list, text) : text }));
+    const isMalformed = (error) => error.code === Code.INVALID_ARGUMENT;
+    const isId = looksLikeId(text) && await parseFilter(namespace, text).then(() => false, isMalformed);
+    if (input.isConnected) navigate(link({ query: isId ? idQuery(list, text) : text }));
   };
   const build = async () => {
-    const built = await buildFilter(loadAttributes, input.value.trim());
+    const built = await buildFilter(namespace, loadAttributes, input.value.trim());
     if (built && input.isConnected) navigate(link({ query: built }));
   };
   return h('form', { class: 'row search', role: 'search', onsubmit }, icon('search'), box.element,
     button('Search', { type: 'submit', 'data-focus': 'search' }),
     button('Builder', { kind: 'quiet', title: 'Build a filter from a form', onclick: build }),
     button('Examples', { kind: 'quiet', onclick: () => showExamples(list.examples, link) }), list.tools, saveButton);
+}
+
+/** Returns whether text that is not a filter was probably not meant as one. */
+function looksLikeId(text) {
+  return text !== '' && !/[=<>'"]|\s(in|is|between|starts_with|by)\b/i.test(text);
 }
 
 /** Returns the query for a pasted id. A UUID may be the id of a run. */
@@ -126,8 +127,7 @@ function filterError(error, query, list, link) {
   const message = offset ? `Syntax error${expected ?? ''}.` : error.message;
   const state = errorState({ message }, { title: 'The filter is not valid' });
   if (offset) state.append(excerpt([...query], Number(offset)));
-  // A pasted id is the most common mistake.
-  if (query && !/[=<>]|\s(in|is|between|starts_with|by)\s/i.test(query)) {
+  if (looksLikeId(query) || /^\S+$/.test(query)) {
     state.append(h('a', { href: link({ query: idQuery(list, query) }) },
       `Search for ${UUID.test(query) ? 'the id' : 'ids that start with'} ${truncate(query, 60)}`));
   }
@@ -146,7 +146,8 @@ function excerpt(characters, offset) {
 // Counting can take much longer than listing one page, so it has its own call and never delays the table.
 function statusCounts({ namespace, method, query, status, link, signal }) {
   const target = h('nav', { class: 'row chips', 'aria-label': 'Status' });
-  const request = { namespace, query: `${splitQuery(query).condition} GROUP BY ExecutionStatus`.trim() };
+  const countByStatus = ({ condition }) =>
+    rpc(method, { namespace, query: `${condition} GROUP BY ExecutionStatus`.trim() }, { signal });
   const chip = (name, label, count) => h('a', {
     key: name, href: link({ status: name === status ? '' : name }), 'data-focus': `status-${name}`,
     'aria-current': name === (status ?? '') || null,
@@ -164,7 +165,7 @@ function statusCounts({ namespace, method, query, status, link, signal }) {
   };
   const failed = (error) => [chips(null, new Map()), hint(error) && h('span', { class: 'hint' }, hint(error))];
   // Old counts next to a current list would mislead, so even a transient failure replaces them.
-  const load = () => rpc(method, request, { signal })
+  const load = () => parseFilter(namespace, query, { signal }).then(countByStatus)
     .then(view, (error) => (error.transient ? failed(error) : Promise.reject(error)));
   live(target, { load, view: (content) => content, failed, paused: isRefreshPaused, signal, isSearch: true });
   return patch(target, chips(null, new Map()));

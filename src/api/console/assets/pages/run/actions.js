@@ -6,11 +6,11 @@ import { h, replace } from '../../lib/dom.js';
 import { enumName, formatTime, truncate } from '../../lib/format.js';
 import { encodeInput } from '../../lib/payloads.js';
 import { navigate, runHref } from '../../lib/router.js';
-import { button, download, errorText, formDialog, idText, keyValues, toast } from '../../lib/ui.js';
+import { button, dialog, download, errorText, formDialog, idText, keyValues, toast } from '../../lib/ui.js';
 import { startWorkflow } from '../start/dialog.js';
 import { attributesOf } from './events.js';
 import { endsTask } from './history.js';
-import { INPUT_FIELD, loadMetadata } from './query-tab.js';
+import { INPUT_FIELDS, loadMetadata } from './query-tab.js';
 import { sendUpdate } from './update.js';
 
 /** @import { Message } from '../../lib/api.js' */
@@ -35,7 +35,9 @@ export function actionButtons(run) {
     button('Start again', {
       title: 'Start a workflow like this one', disabled: denied(run.namespace, 'write'), onclick: () => startAgain(run),
     }),
-    run.info.status.endsWith('_PAUSED') && button('Unpause', { icon: 'play', disabled, onclick: () => unpause(run) }),
+    run.info.status.endsWith('_PAUSED')
+      ? button('Unpause', { icon: 'play', disabled, onclick: () => unpause(run) })
+      : button('Pause run', { disabled, onclick: () => pause(run) }),
     button('Signal', { disabled, onclick: () => signal(run) }),
     button('Update', { disabled, onclick: () => sendUpdate(run) }),
     resetButton(run),
@@ -51,6 +53,20 @@ export function resetButton(run, eventId) {
   const disabled = unavailable(run) ?? (run.history.lastTaskId ? null : 'No workflow task has finished yet');
   const onclick = () => reset(run, eventId);
   return button(eventId ? 'Reset to here' : 'Reset', { small: Boolean(eventId), disabled, onclick });
+}
+
+/** Returns a button that ends the backoff of the run's failing workflow task. */
+export function retryTaskButton(run) {
+  const onclick = async () => {
+    try {
+      const { isRetried } = await run.call('RetryWorkflowTask', { execution: run.execution }, { signal: undefined });
+      toast(isRetried ? 'The next attempt is due within 10 s' : 'The workflow task is no longer failing');
+    } catch (error) {
+      toast(errorText(error), 'danger');
+    }
+    run.refresh?.();
+  };
+  return button('Retry now', { small: true, disabled: unavailable(run), onclick });
 }
 
 function unavailable(run) {
@@ -87,10 +103,10 @@ function signal(run) {
   return act(run, 'SignalWorkflowExecution', {
     title: 'Send a signal',
     explanation: ['The signal is recorded in the history, and cannot be taken back.', names],
-    fields: [{ name: 'signalName', label: 'Signal name', required: true, list: names.id }, INPUT_FIELD],
+    fields: [{ name: 'signalName', label: 'Signal name', required: true, list: names.id }, ...INPUT_FIELDS],
     submitLabel: 'Send signal',
-    request: async ({ signalName, input }) => ({
-      requestId: requestId({ signalName, input }), signalName, input: await encodeInput(input, run),
+    request: async ({ signalName, input, ...format }) => ({
+      requestId: requestId({ signalName, input, format }), signalName, input: await encodeInput(input, run, format),
     }),
     done: 'Signal sent',
   });
@@ -105,6 +121,27 @@ async function startAgain(run) {
   } catch (error) {
     if (!isAbort(error)) toast(`The run's first event could not be read: ${errorText(error)}`, 'danger');
   }
+}
+
+async function pause(run) {
+  const isOff = await run.call('DescribeNamespace', {})
+    .then(({ namespaceInfo }) => !namespaceInfo.capabilities?.workflowPause, () => false);
+  if (run.signal.aborted) return;
+  if (isOff) {
+    dialog({ title: 'Pausing workflows is off' }, h('p', null, 'To use it in this namespace, turn on ',
+      h('code', null, 'frontend.WorkflowPauseEnabled'), ' in the dynamic configuration.'));
+    return;
+  }
+  const requestId = uuid();
+  await act(run, 'PauseWorkflowExecution', {
+    title: 'Pause this run?',
+    explanation: 'No workflow task or activity starts until it is unpaused. Running activities continue, signals are ' +
+      'recorded, and timeouts still apply.',
+    fields: [REASON_FIELD],
+    submitLabel: 'Pause',
+    request: ({ reason }) => ({ ...run.execution, workflowExecution: undefined, requestId, reason }),
+    done: 'Run paused',
+  });
 }
 
 function unpause(run) {

@@ -10,6 +10,10 @@ const POLLER_GONE_MS = 90_000;
 /** An open poll takes a task at once, so a task that has waited this long has met none. */
 const DISPATCH_SLOW_MS = 10_000;
 
+/** Why the state of a queue can be unknown. */
+export const UNKNOWN_WORKERS =
+  'A busy worker reports only once a minute, so this takes up to 90 seconds after a node has restarted or failed.';
+
 /**
  * @typedef {object} Task
  * @property {"workflow" | "activity"} type
@@ -66,6 +70,10 @@ function missingWorker(task, queue, listed, now) {
       text: say`${task.subject} cannot start, because the workers of ${where} have no free slot.`,
       remedy: 'Add workers, or give them more slots.',
     };
+  }
+  if (listed?.state === 'STATE_UNKNOWN') {
+    const text = say`${task.subject} is waiting, and it is not known yet whether ${where} has a worker.`;
+    return { kind: 'dispatch', text, remedy: UNKNOWN_WORKERS };
   }
   if (version) {
     const role = versionText(task.pinned) === version ? "workflow's" : "queue's target";

@@ -4,8 +4,10 @@ import { Code, isAbort } from '../../lib/api.js';
 import { h, replace } from '../../lib/dom.js';
 import { truncate } from '../../lib/format.js';
 import { markdownView } from '../../lib/markdown.js';
-import { codeBlock, decodeLabels, decodeValue, encodeInput } from '../../lib/payloads.js';
-import { button, card, emptyState, errorText, field, loadingState, notice, poll, time } from '../../lib/ui.js';
+import { codeBlock, decodeLabels, decodeValue, encodeInput, formatFields } from '../../lib/payloads.js';
+import {
+  button, card, emptyState, errorText, field, loadingState, notice, poll, showApplicable, time,
+} from '../../lib/ui.js';
 import { attributesOfFailure } from './events.js';
 import { payloads } from './values.js';
 
@@ -19,10 +21,10 @@ const HANDLERS_MAX = 200;
 const INPUT_HELP = 'JSON. For several arguments, put each on its own line.';
 
 /**
- * The form field for the arguments of a signal, an update or a query.
- * @type {Field}
+ * The form fields for the arguments of a signal, an update or a query.
+ * @type {Field[]}
  */
-export const INPUT_FIELD = { name: 'input', label: 'Input', type: 'textarea', help: INPUT_HELP };
+export const INPUT_FIELDS = [{ name: 'input', label: 'Input', type: 'textarea', help: INPUT_HELP }, ...formatFields()];
 
 /**
  * Asks a worker about the workflow. Everything is empty if no worker responds, or its SDK is too old.
@@ -60,21 +62,23 @@ export function queryTab(run, query) {
   const result = h('div', { 'aria-live': 'polite' }, h('p', { class: 'muted' }, 'No query has run yet.'));
   const [handlers, details] = [h('div', { class: 'row' }), h('div')];
   let latest = 0;
-  const ask = async (type, input = '') => {
+  const ask = async (type, input = '', format = {}) => {
     const turn = ++latest;
     replace(result, loadingState('Waiting for a worker…'));
-    const view = await resultView(run, type, input);
+    const view = await resultView(run, type, input, format);
     if (turn === latest) replace(result, view);
   };
   const control = (name) => /** @type {HTMLInputElement|HTMLTextAreaElement} */ (form.elements.namedItem(name));
   const onsubmit = (event) => {
     event.preventDefault();
-    ask(control('type').value, control('input').value);
+    const format = { encoding: control('encoding').value, messageType: control('messageType').value };
+    ask(control('type').value, control('input').value, format);
   };
-  const form = h('form', { class: 'stack', onsubmit },
-    handlers, field({ name: 'type', label: 'Query type', required: true }), field(INPUT_FIELD),
+  const form = h('form', { class: 'stack', onsubmit, oninput: () => showApplicable(form, INPUT_FIELDS) },
+    handlers, field({ name: 'type', label: 'Query type', required: true }), INPUT_FIELDS.map(field),
     h('div', { class: 'row' }, button('Run query', { type: 'submit', kind: 'primary' }),
       button('Stack trace', { onclick: () => ask(STACK_TRACE) })));
+  showApplicable(form, INPUT_FIELDS);
   const choose = (name) => {
     control('type').value = name;
     form.requestSubmit();
@@ -91,9 +95,9 @@ export function queryTab(run, query) {
   return { element: h('div', { class: 'stack' }, columns, details) };
 }
 
-async function resultView(run, type, input) {
+async function resultView(run, type, input, format) {
   try {
-    const result = await runQuery(run, type, await encodeInput(input, run));
+    const result = await runQuery(run, type, await encodeInput(input, run, format));
     const trace = type === STACK_TRACE && (await valueOf(run, result)).value;
     return [
       h('p', { class: 'hint' }, truncate(type, 100), ' at ', time(run.now, { date: false })),

@@ -48,6 +48,8 @@ export class Run {
    */
   #dispatch = { queues: {}, limits: {}, workflowLimits: [] };
   #children = {};
+  /** The run's `RunProblems`. */
+  #problems;
   #childrenDue = 0;
   /** The id of the workflow task that `metadata` reflects, and when a worker may be asked again. */
   #asked = { taskId: 0, due: 0 };
@@ -138,6 +140,7 @@ export class Run {
       taskFailure: history?.taskFailure,
       open: history?.isComplete ? [...history.spans.open] : undefined,
       children: this.#children,
+      problems: this.#problems,
       ...this.#dispatch,
     });
   }
@@ -170,7 +173,8 @@ export class Run {
     this.#changed();
     // The session tells whether the cluster is still held.
     if (session().held) await loadSession({ signal: this.signal }).catch(() => undefined);
-    this.#dispatch = await this.#inspectQueues(this.#description);
+    [this.#dispatch, this.#problems] =
+      await Promise.all([this.#inspectQueues(this.#description), this.#inspectProblems(this.#description)]);
     this.#changed();
     // Neither may delay the next description.
     this.#refreshChildren();
@@ -225,10 +229,11 @@ export class Run {
       const description = await this.#ask('DescribeWorkflowExecution', { execution: { workflowId } });
       const parentId = description?.workflowExecutionInfo.parentExecution?.workflowId;
       if (parentId !== parent.workflowExecutionInfo.execution.workflowId || !isOpen(description)) return [];
-      const [dispatch, children] = await Promise.all([
-        this.#inspectQueues(description), this.#inspectChildren(description, budget), decodeLabels(description, this),
+      const [dispatch, children, own] = await Promise.all([
+        this.#inspectQueues(description), this.#inspectChildren(description, budget),
+        this.#inspectProblems(description), decodeLabels(description, this),
       ]);
-      const [reason] = explain({ now: serverNow(), description, children, ...dispatch });
+      const [reason] = explain({ now: serverNow(), description, children, problems: own, ...dispatch });
       return TONES[reason.kind] === 'info' ? [] : [[runId, reason]];
     }));
     return Object.fromEntries(problems.flat());
@@ -237,6 +242,10 @@ export class Run {
   /** A call that fails only makes the explanation less specific. */
   #ask(method, request) {
     return this.call(method, request, { timeoutMs: QUEUE_TIMEOUT_MS }).catch(() => undefined);
+  }
+
+  async #inspectProblems({ workflowExecutionInfo: { execution } }) {
+    return (await this.#ask('DescribeWorkflowProblems', { execution }))?.problems;
   }
 
   /** Asks why the ready tasks of a run wait. */
@@ -255,7 +264,8 @@ export class Run {
       if (!lacksPoller(tasks, queues[key], serverNow())) return;
       const page = await ask('ListTaskQueues', { namePrefix: queue, pageSize: 2 });
       const kind = `TASK_KIND_${type.toUpperCase()}`;
-      listed[key] = page?.queues?.find((each) => each.name === queue && each.kind === kind);
+      listed[key] = page ? page.queues?.find((each) => each.name === queue && each.kind === kind)
+        : { state: 'STATE_UNKNOWN' };
     };
     const inspectLimits = async ({ type, priority }) => {
       const fairnessKeys = [priority?.fairnessKey ?? ''];

@@ -6,10 +6,11 @@ import { markdownView } from '../../lib/markdown.js';
 import { href, runHref } from '../../lib/router.js';
 import { errorText, icon, notice, time } from '../../lib/ui.js';
 import { activityButtons } from '../activity-actions.js';
+import { retryTaskButton } from './actions.js';
 import { attributesOf, failureText } from './events.js';
 import { isFinal } from './history.js';
 import { clip, name, say } from './phrase.js';
-import { failureView, patchIfChanged } from './values.js';
+import { eventHref, failureView, patchIfChanged } from './values.js';
 import { TONES } from './waiting.js';
 
 /** @import { Message } from '../../lib/api.js' */
@@ -36,6 +37,7 @@ export function statusBanner(run) {
     banner.className = `notice run-status tone-${tone}`;
     patch(mark, icon(ICONS[tone]));
     patch(lead, h('p', { class: 'run-sentence' }, sentence(run, first.text)), advice(run, first),
+      first.kind === 'task-failing' && h('div', { class: 'row run-fixes' }, retryTaskButton(run)),
       first.activity && tone !== 'info' && h('div', { class: 'row run-fixes' }, activityButtons(run, first.activity)));
     patch(details, run.isOpen && run.metadata && workerNotes(run, first));
     patchIfChanged(failure, first.failure ?? null, () => first.failure && h('details', { open: !run.isOpen },
@@ -112,14 +114,16 @@ function advice(run, { remedy, link }) {
 
 /**
  * @param {import('./run.js').Run} run
- * @param {{queue?: string, deployment?: string, child?: Message, next?: string, stack?: true, limits?: true}} [link]
+ * @param {{queue?: string, deployment?: string, child?: Message, next?: string, stack?: true, limits?: true,
+ *   failure?: string}} [link]
  */
-function linkOf(run, { queue, deployment, child, next, stack, limits } = {}) {
+function linkOf(run, { queue, deployment, child, next, stack, limits, failure } = {}) {
   const { namespace, workflowId, runId } = run;
   const link = (label, ...segments) => h('a', { href: href('namespaces', namespace, ...segments) }, label);
   if (queue) return link('View the task queue', 'task-queues', queue);
   if (deployment) return link('View the deployment', 'worker-deployments', deployment);
   if (limits) return link('View the workflow limits', 'workflow-limits');
+  if (failure) return h('a', { href: eventHref(run, failure) }, 'View its last failure');
   if (next) return link('View the next run', 'workflows', workflowId, next);
   if (stack) return link('See where its code is waiting', 'workflows', workflowId, runId, 'query', { stack: 1 });
   return child && h('a', { href: runHref(namespace, child.workflowId, child.runId) }, 'View the child workflow');

@@ -5,7 +5,7 @@ import { h, replace } from '../../lib/dom.js';
 import { decodeLabels, encodeInput } from '../../lib/payloads.js';
 import { button, dialog, errorText, formDialog, loadingState, notice, poll } from '../../lib/ui.js';
 import { failureText } from './events.js';
-import { INPUT_FIELD, loadMetadata } from './query-tab.js';
+import { INPUT_FIELDS, loadMetadata } from './query-tab.js';
 import { failureView, payloads } from './values.js';
 
 /** @import { Failure } from '../../lib/api.js' */
@@ -20,11 +20,11 @@ export async function sendUpdate(run) {
   let updateId = requestIds();
   const names = h('datalist', { id: `updates-${uuid()}` });
   loadMetadata(run).then(({ updates }) => replace(names, updates.map((value) => h('option', { value }))));
-  const submit = async ({ name, input }) => {
-    const meta = { updateId: updateId({ name, input }), identity: identity() };
+  const submit = async ({ name, input, ...format }) => {
+    const meta = { updateId: updateId({ name, input, format }), identity: identity() };
     const response = await run.call('UpdateWorkflowExecution', {
       workflowExecution: run.execution, waitPolicy: { lifecycleStage: `${STAGE}_ACCEPTED` },
-      request: { meta, input: { name, args: await encodeInput(input, run) } },
+      request: { meta, input: { name, args: await encodeInput(input, run, format) } },
     }, { signal: undefined, timeoutMs: TIMEOUT_MS });
     if (response.stage === `${STAGE}_ADMITTED`) {
       throw new Error('No worker has taken the update yet, but one still may. Send it again to keep waiting: ' +
@@ -39,7 +39,7 @@ export async function sendUpdate(run) {
   const response = await formDialog({
     title: 'Send an update', submitLabel: 'Send update', cancelLabel: 'Go back', submit,
     message: ['A worker must accept the update. It is then recorded in the history, and cannot be taken back.', names],
-    fields: [{ name: 'name', label: 'Update name', required: true, list: names.id }, INPUT_FIELD],
+    fields: [{ name: 'name', label: 'Update name', required: true, list: names.id }, ...INPUT_FIELDS],
   });
   run.refresh();
   if (response && !run.signal.aborted) showResult(run, response);

@@ -1,6 +1,7 @@
 // Says what a run is waiting for. Pure: it sees only the server's responses and the time.
 
 import { durationMs, enumName, formatDuration, timeMs } from '../../lib/format.js';
+import { blockedMessage } from '../attention/blocked-messages.js';
 import { explainStartQueue, waitsForLimit } from './start_queue.js';
 import { explainDispatch } from './dispatch.js';
 import { failureText } from './events.js';
@@ -23,6 +24,7 @@ import { at, name, say } from './phrase.js';
  * @property {Object<string, Message>} [listed] The entries in `ListTaskQueues` of those that lack a poller.
  * @property {Object<string, Message>} [limits] Responses of `DescribeConcurrencyLimit`, by `queueKey`.
  * @property {Message[]} [workflowLimits] The workflow limits that may apply to a waiting run, each a `LimitedQueue`.
+ * @property {Message} [problems] The `RunProblems` from `DescribeWorkflowProblems`.
  * @property {Object<string, Reason>} [children] The problems of pending children, by run id.
  */
 
@@ -33,7 +35,8 @@ import { at, name, say } from './phrase.js';
  * @property {string} [remedy] Commands are in backticks.
  * @property {Message} [failure]
  * @property {Message} [activity] The pending activity that it concerns.
- * @property {{queue: string} | {deployment: string} | {child: Message} | {stack: true} | {limits: true}} [link]
+ * @property {{queue: string} | {deployment: string} | {child: Message} | {stack: true} | {limits: true} |
+ *   {failure: string}} [link] `failure` is the id of an event.
  */
 
 /** The kinds of reason with their tones, most urgent first. */
@@ -43,6 +46,7 @@ export const TONES = {
   paused: 'warning',
   'task-failing': 'danger',
   'no-worker': 'danger',
+  blocked: 'danger',
   'busy-workers': 'warning',
   retry: 'warning',
   'activity-paused': 'warning',
@@ -52,6 +56,7 @@ export const TONES = {
   'rate-limit': 'warning',
   backlog: 'warning',
   canceling: 'warning',
+  'runs-failing': 'warning',
   'start-delay': 'info',
   dispatch: 'info',
   running: 'info',
@@ -67,7 +72,7 @@ const URGENCY = Object.keys(TONES);
 
 /**
  * Returns everything that a run waits for, most urgent first. An open run always has a reason, and a closed run has
- * one only for each callback that is not yet delivered.
+ * one only for each callback that is not yet delivered, and for its blocked messages.
  * @param {Facts} facts
  * @returns {Reason[]}
  */
@@ -76,6 +81,7 @@ export function explain(facts) {
   const { description } = facts;
   const reasons = isOpen(description) ? openReasons(facts) : [];
   reasons.push(...(description?.callbacks ?? []).flatMap(callback));
+  reasons.push(...(facts.problems?.reasons ?? []).flatMap(blocked));
   if (facts.held && reasons.length > 0) reasons.push(HELD);
   return reasons.sort((a, b) => URGENCY.indexOf(a.kind) - URGENCY.indexOf(b.kind));
 }
@@ -132,10 +138,13 @@ function openReasons(facts) {
   const reasons = [
     ...startDelay(facts),
     ...pendingTask(facts),
+    ...failingRuns(facts),
+    ...(hasCause(facts, 'LocalActivityRetrying') ? [LOCAL_RETRIES] : []),
     ...(description.pendingActivities ?? []).map((activity) => ({ ...pendingActivity(activity, facts), activity })),
     ...(description.pendingChildren ?? []).map((pending) => child(pending, facts.children?.[pending.runId])),
     ...(description.pendingNexusOperations ?? []).map(nexusOperation),
-    ...(open ?? []).filter((span) => span.due).sort((a, b) => a.due - b.due).map(timer),
+    ...(open ?? []).filter((span) => span.due).sort((a, b) => a.due - b.due)
+      .map((span) => localBackoff(span, facts.problems) ?? timer(span)),
     ...(open ?? []).filter((span) => span.entry.type.includes('_EXTERNAL_')).map(external),
   ];
   if (extended?.cancelRequested) reasons.push(CANCELING);
@@ -152,6 +161,11 @@ const MESSAGE = {
   kind: 'message',
   text: say`The workflow is waiting for a signal or an update; nothing else is pending.`,
   link: { stack: true },
+};
+const LOCAL_RETRIES = {
+  kind: 'retry',
+  text: say`A local activity keeps failing, and its worker is retrying it within the workflow task.`,
+  remedy: 'The worker does not report these failures. Look for them in its log.',
 };
 const NEXUS_REMEDY = "Check the endpoint's handler. After a timeout, check that a worker polls its task queue.";
 const UNKNOWN = { kind: 'unknown', text: say`The workflow is waiting for a timer, a signal or an update.` };
@@ -170,6 +184,32 @@ function startDelay({ description, start, now, skipped = 0 }) {
   return [{ kind: 'start-delay', text: say`The workflow begins ${why}, at ${at(due)}.` }];
 }
 
+function hasCause({ problems }, cause) {
+  return problems?.reasons?.some((reason) => reason.split(':')[0] === cause);
+}
+
+function failingRuns(facts) {
+  if (!hasCause(facts, 'WorkflowRunsFailing')) return [];
+  const failure = facts.start?.continuedFailure;
+  const latest = failure ? say`, the latest with ${name(failureText(failure))}` : '';
+  const text = say`The last ${facts.problems.failedRuns} runs of this workflow have failed${latest}.`;
+  return [{ kind: 'runs-failing', failure, text, remedy: 'Deploy a fix, and the next run uses it.' }];
+}
+
+function blocked(reason) {
+  const known = blockedMessage(...reason.split(':'));
+  return known ? [{ kind: 'blocked', text: [known.sentence], remedy: known.remedy }] : [];
+}
+
+function localBackoff({ entry, due }, problems) {
+  const backoff = problems?.localBackoffs?.find(({ timerEventId }) => Number(timerEventId) === entry.id);
+  return backoff && {
+    kind: 'retry',
+    text: say`Local activity ${name(backoff.activityType)} starts attempt ${backoff.attempt + 1} at ${at(due)}.`,
+    link: { failure: backoff.markerEventId },
+  };
+}
+
 function pendingTask(facts) {
   const { pendingWorkflowTask: task, workflowExecutionInfo: info } = facts.description;
   if (!task) return [];
@@ -178,7 +218,13 @@ function pendingTask(facts) {
     : explainDispatch(workflowTask(task, info), facts);
   if (!(task.attempt > 1)) return [reason];
   // Between its attempts, a failing task is queued or running for a moment, which is not worth a mention.
-  return [failingTask(task, facts.taskFailure), ...(TONES[reason.kind] === 'info' ? [] : [reason])];
+  const failing = failingTask(task, facts.taskFailure);
+  const next = task.startedTime && timeMs(facts.problems?.nextTaskAttemptTime);
+  if (next) {
+    failing.text.push(...say` The next attempt is due at ${at(next)}.`);
+    failing.remedy = `${failing.remedy} If a fix is already deployed, just retry now.`;
+  }
+  return [failing, ...(TONES[reason.kind] === 'info' ? [] : [reason])];
 }
 
 function failingTask({ attempt }, ended) {

@@ -4,7 +4,9 @@
 
 import { applyCodec } from '../../lib/codec.js';
 import { exactDuration, parseDuration, quote } from '../../lib/format.js';
-import { decodePayload, jsonPayload, parseArguments, prettyJson } from '../../lib/payloads.js';
+import {
+  decodePayload, formatFields, jsonPayload, parseArguments, prettyJson, withFormat,
+} from '../../lib/payloads.js';
 import { changesOf } from '../../lib/ui.js';
 
 /** @import { Field } from '../../lib/dialogs.js' */
@@ -53,6 +55,7 @@ export async function workflowForm({ namespace, signal }, base, examples = []) {
       value: isEditable ? (texts.length === 1 ? prettyJson(texts[0]) : texts.join('\n')) : '',
       help: isEditable ? 'Optional JSON. For several arguments, one per line.' : KEPT,
     },
+    ...formatFields(isEditable ? inputs.map(({ messageType }) => messageType) : []),
     pairs('attributes', 'Search attributes', attributes, 'Customer = "ada"'),
     pairs('memo', 'Memo', memos, 'ticket = 17'),
     ...TIMEOUTS.map(([name, label, placeholder]) =>
@@ -65,9 +68,11 @@ export async function workflowForm({ namespace, signal }, base, examples = []) {
     if (isChanged('queue')) next.taskQueue = { ...base.taskQueue, name: values.queue };
     if (isChanged('id')) next.workflowId = values.id;
     for (const [name] of TIMEOUTS) if (isChanged(name)) next[name] = parseDuration(values[name]);
-    if (isChanged('input')) {
-      const typed = values.input.trim() === '' ? [] : parseArguments(values.input);
-      const payloads = await Promise.all(typed.map((payload, index) => store(payload, inputs[index], codec)));
+    if (isChanged('input') || (isEditable && isChanged('encoding', 'messageType'))) {
+      const typed = values.input.trim() === '' ? [] : withFormat(parseArguments(values.input), values);
+      const original = (payload, index) =>
+        (inputs[index]?.messageType === decodePayload(payload).messageType ? inputs[index] : undefined);
+      const payloads = await Promise.all(typed.map((each, index) => store(each, original(each, index), codec)));
       next.input = payloads.length > 0 ? { payloads } : undefined;
     }
     if (isChanged('memo')) next.memo = { fields: await readPairs(values.memo, memos, codec) };
@@ -82,10 +87,11 @@ export async function workflowForm({ namespace, signal }, base, examples = []) {
 
 /** Returns a stored payload with its text on one line, and the metadata that a changed value should have. */
 function editable(stored, decoded) {
-  const { kind, text } = decodePayload(decoded);
-  if (kind !== 'json' && kind !== 'null') return { stored, text: UNCHANGED };
+  const { kind, text, messageType } = decodePayload(decoded);
+  if (kind !== 'json' && kind !== 'null') return { stored, text: UNCHANGED, messageType };
   // JSON has line breaks only between its tokens.
-  return { stored, text: text.trim().replace(/[\r\n]\s*/g, ' '), metadata: kind === 'json' && decoded.metadata };
+  const line = text.trim().replace(/[\r\n]\s*/g, ' ');
+  return { stored, text: line, messageType, metadata: kind === 'json' && decoded.metadata };
 }
 
 /** Returns the payload to send for a typed one. A changed protobuf message keeps its type. */

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import grpc
 
-from harness import TIMEOUT
+from harness.wait import TIMEOUT
 
 UNLIMITED = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
 
@@ -51,12 +51,12 @@ class Proxy(grpc.GenericRpcHandler):
 
 
 @contextmanager
-def proxy(temporal, *, certs=None, api_key=None, is_admin_closed=False, response_bytes_max=-1):
+def proxy(temporal, *, certs=None, api_key=None, is_admin_closed=False, response_bytes_max=-1, threads=32):
     """Runs a `Proxy`. With `certs`, a directory from `cert init`, it requires mutual TLS."""
     options = dict(UNLIMITED) | {"grpc.max_receive_message_length": response_bytes_max, "grpc.enable_http_proxy": 0}
     with grpc.insecure_channel(temporal.address, list(options.items())) as channel:
         handler = Proxy(channel, api_key, is_admin_closed)
-        server = grpc.server(ThreadPoolExecutor(32), [handler], options=UNLIMITED)
+        server = grpc.server(ThreadPoolExecutor(threads), [handler], options=UNLIMITED)
         if certs:
             key, chain, ca = ((certs / name).read_bytes() for name in ("server.key", "server.crt", "client-ca.crt"))
             port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, chain)], ca, True))

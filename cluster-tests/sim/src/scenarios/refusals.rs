@@ -1,0 +1,112 @@
+//! Commands that would lose data, a quorum or the only owner of a workflow are refused or delayed.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_control::cluster_status::REMOVABLE_AFTER;
+use bristlecone_proto::admin::leave_node_request::Step;
+use bristlecone_proto::admin::{
+    ConfigureClusterRequest, DrainNodeRequest, HoldClusterRequest, LeaveNodeRequest, RemoveNodeRequest,
+    ResumeClusterRequest, TransferLeaderRequest, UndeleteNamespaceRequest,
+};
+use bristlecone_proto::grpc::OperatorServiceClient;
+use bristlecone_proto::node::ConfigurePlacement;
+use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::TestCluster;
+use super::metadata::{exists, register};
+use crate::lasting::fill;
+use crate::nemesis::admin;
+use crate::script;
+use crate::wire::Wire;
+
+/// Longer than the cluster needs to notice a silent node or a wrong clock, and than a pass of any job.
+const NOTICE_TIME: Duration = Duration::from_secs(15);
+const HOUR_MS: i64 = 3_600_000;
+
+/// Each unsafe change of the members or of a leader is refused with its reason.
+pub(super) async fn of_membership_changes(cluster: &TestCluster) -> anyhow::Result<()> {
+    cluster.freeze(true).await?;
+    let (group_id, [leader, meta_leader, third]) = cluster.roles().await?;
+    let (spare, mut client) = (cluster.join().await?, admin(&cluster.world, &meta_leader));
+    let [Some(leader_id), Some(third_id), Some(spare_id)] = [&leader, &third, &spare].map(|node| node.id()) else {
+        anyhow::bail!("a node has no id");
+    };
+    let remove = |node_id, force| RemoveNodeRequest { node_id, force, accept_data_loss: force };
+    let leave = |node_id| LeaveNodeRequest { node_id, ..Default::default() };
+    let transfer = |node_id| TransferLeaderRequest { group_id, node_id };
+
+    refused(client.remove_node(remove(third_id, false)).await, "still running")?;
+    refused(client.transfer_leader(transfer(spare_id)).await, "has no replica")?;
+    refused(client.leave_node(LeaveNodeRequest { step: Step::Wait.into(), ..leave(spare_id) }).await, "cancelled")?;
+    client.drain_node(DrainNodeRequest { node_id: third_id }).await?;
+    refused(client.transfer_leader(transfer(third_id)).await, "is not active")?;
+
+    cluster.world.crash(&spare, false);
+    sleep(NOTICE_TIME).await;
+    refused(client.leave_node(leave(spare_id)).await, "may come back")?;
+    refused(client.leave_node(leave(leader_id)).await, "replication factor")?;
+
+    cluster.world.crash(&third, false);
+    sleep(NOTICE_TIME).await;
+    refused(client.remove_node(remove(leader_id, true)).await, "without a quorum")
+}
+
+/// No node goes, and the replication factor is not raised, if the other disks cannot take the replicas.
+pub(super) async fn for_lack_of_space(cluster: &TestCluster) -> anyhow::Result<()> {
+    cluster.freeze(true).await?;
+    let (_, [_, meta_leader, third]) = cluster.roles().await?;
+    let (node_id, mut client) = (third.id().context("no id")?, admin(&cluster.world, &meta_leader));
+    for _ in 0..2 {
+        fill(&*cluster.join().await?, 90);
+    }
+    sleep(NOTICE_TIME).await;
+    let change = Some(ConfigurePlacement { replication_factor: Some(5), ..Default::default() });
+    refused(client.configure_cluster(ConfigureClusterRequest { change }).await, "do not fit")?;
+    refused(client.leave_node(LeaveNodeRequest { node_id, ..Default::default() }).await, "do not fit")?;
+    cluster.world.drop_node(third.number);
+    sleep(REMOVABLE_AFTER + NOTICE_TIME).await;
+    refused(client.remove_node(RemoveNodeRequest { node_id, ..Default::default() }).await, "do not fit")
+}
+
+/// A deleted namespace keeps its runs for its delay, even if the metadata leader's clock jumps past that. The system
+/// namespace stays, and so does a hold after which another cluster may have taken over.
+pub(super) async fn of_deletions_and_takeovers(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (_, [.., node]) = cluster.roles().await?;
+    let (tenant, mut client) = (register(cluster, &node).await?, admin(&cluster.world, &node));
+    cluster.api(&node).start_workflow_execution(tenant.start("kept")).await?;
+    let wire = Wire { node: Arc::clone(&node), call_faults: Arc::clone(&cluster.world.call_faults) };
+    let mut operator = OperatorServiceClient::new(wire);
+    let delete = |name: &str| DeleteNamespaceRequest {
+        namespace: name.into(),
+        namespace_delete_delay: script::millis(HOUR_MS.unsigned_abs()),
+        ..Default::default()
+    };
+    refused(operator.delete_namespace(delete("temporal-system")).await, "system namespace")?;
+
+    let namespace = operator.delete_namespace(delete(&tenant.name)).await?.into_inner().deleted_namespace;
+    sleep(NOTICE_TIME).await;
+    // No two clocks agree, so the metadata leader cannot hand over. Then all are corrected.
+    for step_ms in [2 * HOUR_MS, 0] {
+        for (node, number) in cluster.world.nodes().iter().zip(1_i64..) {
+            node.clock.set_offset_ms(number * step_ms);
+        }
+        sleep(NOTICE_TIME * 2).await;
+    }
+    client.undelete_namespace(UndeleteNamespaceRequest { namespace }).await.context("violated: an early removal")?;
+    ensure!(exists(cluster, &node, "kept").await?, "violated: a run was deleted during the delay");
+
+    client.hold_cluster(HoldClusterRequest { read_only: true }).await?;
+    refused(client.resume_cluster(ResumeClusterRequest::default()).await, "may have taken over")
+}
+
+fn refused(outcome: Result<impl Debug, Status>, reason: &str) -> anyhow::Result<()> {
+    match outcome {
+        Err(status) if status.message().contains(reason) => Ok(()),
+        other => anyhow::bail!("violated: expected a refusal with {reason:?}, but got {other:?}"),
+    }
+}

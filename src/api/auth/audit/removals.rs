@@ -1,0 +1,135 @@
+//! The records of what the shards on this node terminate and delete. `bristlecone_engine::shard::audit` finds those.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bristlecone_engine::shard::CallError;
+use bristlecone_engine::shard::audit::{Cause, Effect, Removal, RemovalLog};
+use bristlecone_proto::EntityKind;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{AuditLog, Event, Lane, Outcome, Record, WRITE_TIMEOUT};
+
+/// The `service` of these records.
+const SERVICE: &str = "bristlecone.shard";
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two summaries of one namespace and cause. Retention is always at work in every namespace.
+const RETENTION_SUMMARY_INTERVAL: Duration = Duration::from_secs(3_600);
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The log's state for removals.
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// Set from a failed write until a probe succeeds, so that a broken log delays each shard only once.
+    is_failing: AtomicBool,
+    /// By namespace name and cause: the runs that no summary has reported yet, and when the next one is due.
+    counts: Mutex<BTreeMap<(String, Cause), (u64, Instant)>>,
+}
+
+impl RemovalLog for AuditLog {
+    fn check_writable(&self) -> Result<(), CallError> {
+        if self.removals.is_failing.load(Ordering::Relaxed) {
+            metrics::counter!("audit_calls_refused", "reason" => "write_failed").increment(1);
+            return Err(CallError::AuditFailed);
+        }
+        Ok(())
+    }
+
+    fn begin_removals<'a>(&'a self, removals: &'a [Removal]) -> BoxFuture<'a, Option<u64>> {
+        Box::pin(async move {
+            let first = self.next_calls(removals.len());
+            let describe = |(removal, call)| self.describe_removal(removal, call, Outcome::Started);
+            let records: Vec<_> = removals.iter().zip(first..).map(describe).collect();
+            if matches!(timeout(WRITE_TIMEOUT, self.write_synced(&records, false)).await, Ok(Ok(()))) {
+                return Some(first);
+            }
+            if !self.removals.is_failing.swap(true, Ordering::Relaxed) {
+                tracing::error!("cannot write the audit log; this node's shards terminate and delete nothing");
+            }
+            None
+        })
+    }
+
+    fn finish_removals(&self, first: u64, removals: &[Removal], is_committed: bool) {
+        let outcome = if is_committed { Outcome::Ok } else { Outcome::Interrupted };
+        for (removal, call) in removals.iter().zip(first..) {
+            self.write(Lane::Calls, &self.describe_removal(removal, call, outcome));
+        }
+    }
+
+    fn count_removals(&self, removals: Vec<Removal>) {
+        let (now, mut counts) = (Instant::now(), self.removals.counts.lock());
+        for removal in removals {
+            counts.entry((removal.entity.namespace, removal.cause)).or_insert((0, now)).0 += 1;
+        }
+    }
+}
+
+impl AuditLog {
+    /// Writes the summaries that are due, and detects the recovery of a file that has failed. Never returns.
+    pub async fn run_upkeep(self: Arc<Self>) {
+        loop {
+            sleep(UPKEEP_INTERVAL).await;
+            if !self.removals.is_failing.load(Ordering::Relaxed) {
+                self.summarize(|due| due <= Instant::now());
+                continue;
+            }
+            let (began, probe) = (Instant::now(), event("CheckAuditLog", self.next_calls(1), Outcome::Ok));
+            if self.write_synced(&[self.describe(&probe)], false).await.is_ok() && began.elapsed() < WRITE_TIMEOUT {
+                self.removals.is_failing.store(false, Ordering::Relaxed);
+                tracing::info!("the audit log can be written again");
+            }
+        }
+    }
+
+    /// Writes a record for each count whose time `is_due` accepts.
+    pub(super) fn summarize(&self, is_due: impl Fn(Instant) -> bool) {
+        let mut summaries = Vec::new();
+        self.removals.counts.lock().retain(|(namespace, cause), (runs, due)| {
+            if !is_due(*due) {
+                return true;
+            }
+            if *runs == 0 {
+                return false;
+            }
+            let interval = if *cause == Cause::Retention { RETENTION_SUMMARY_INTERVAL } else { SUMMARY_INTERVAL };
+            summaries.push((namespace.clone(), *cause, std::mem::take(runs)));
+            *due = Instant::now() + interval;
+            true
+        });
+        for (namespace, cause, runs) in &summaries {
+            let ids = &[("cause", cause.name().to_owned()), ("runs", runs.to_string())];
+            self.record(&Event { namespace, ids, ..event("PurgeRuns", self.next_calls(1), Outcome::Ok) });
+        }
+    }
+
+    fn describe_removal(&self, removal: &Removal, call: u64, outcome: Outcome) -> Record {
+        let Removal { entity, run_id, effect, cause, initiator } = removal;
+        let name = match (effect, entity.kind()) {
+            (Effect::Terminated, _) => "TerminateRun",
+            (Effect::Deleted | Effect::DeletedClosed, EntityKind::Schedule) => "RemoveSchedule",
+            (Effect::Deleted | Effect::DeletedClosed, _) => "DeleteRun",
+        };
+        let field = match entity.kind() {
+            EntityKind::Workflow => "workflow_id",
+            EntityKind::Activity => "activity_id",
+            EntityKind::NexusOperation => "operation_id",
+            EntityKind::Schedule => "schedule_id",
+        };
+        let mut ids = vec![(field, entity.business_id().to_owned()), ("cause", cause.name().to_owned())];
+        ids.extend((!run_id.is_empty()).then(|| ("run_id", run_id.clone())));
+        if let Some(by) = initiator {
+            ids.push(("initiator", by.business_id().to_owned()));
+            ids.extend((by.namespace_id != entity.namespace_id).then(|| ("initiator_namespace", by.namespace.clone())));
+        }
+        self.describe(&Event { namespace: &entity.namespace, ids: &ids, ..event(name, call, outcome) })
+    }
+}
+
+fn event<'a>(method: &'static str, call: u64, outcome: Outcome) -> Event<'a> {
+    Event { outcome, call, service: SERVICE, method, claims: None, remote: None, namespace: "", ids: &[], reason: "" }
+}

@@ -1,0 +1,25 @@
+// The number of problems in a namespace, for the header of its first page.
+
+import { h, patch } from '../../lib/dom.js';
+import { plural } from '../../lib/format.js';
+import { href } from '../../lib/router.js';
+import { icon, poll } from '../../lib/ui.js';
+import { isRefreshPaused } from '../list/paged.js';
+import { countProblems } from './index.js';
+
+/** A count takes several calls to every shard. */
+const REFRESH_MS = 30_000;
+
+/** Returns an element that links to "Needs attention", unless the namespace is known to have no problem. */
+export function problemCount(namespace, signal) {
+  const element = h('span');
+  const page = href('namespaces', namespace, 'attention');
+  const link = (tone, text) => h('a', { class: `badge tone-${tone}`, href: page }, icon('warning'), ' ', text);
+  const unknown = () => link('neutral', 'Problems unknown');
+  const view = ({ count, hasMore }) =>
+    (count > 0 ? link('danger', `${plural(count, 'problem')}${hasMore ? ' or more' : ''}`) : hasMore && unknown());
+  poll(async () => {
+    patch(element, await countProblems(namespace, signal).then(view, unknown));
+  }, () => (isRefreshPaused() ? null : REFRESH_MS), signal);
+  return element;
+}

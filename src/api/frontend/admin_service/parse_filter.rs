@@ -1,0 +1,21 @@
+//! `ParseFilter` splits a visibility query into its clauses, so that clients can combine queries without a parser.
+
+use bristlecone_base::memory;
+use bristlecone_proto::admin::{ParseFilterRequest, ParseFilterResponse};
+use bristlecone_query::{Query, parsing_bytes};
+
+use super::super::{Result, errors};
+use super::{Admin, Frontend};
+
+pub(crate) async fn parse_filter(
+    _: &Admin,
+    frontend: &Frontend,
+    request: ParseFilterRequest,
+) -> Result<ParseFilterResponse> {
+    frontend.namespace(&request.namespace)?;
+    let _parsing = memory::scratch(2 * parsing_bytes(&request.query))?;
+    let (query, condition, rest) = Query::split(&request.query).map_err(|error| errors::bad_query(&error))?;
+    let (sorted_by, is_descending) =
+        query.order_by.into_iter().next().map(|by| (by.name, by.descending)).unwrap_or_default();
+    Ok(ParseFilterResponse { condition: condition.to_owned(), rest: rest.to_owned(), sorted_by, is_descending })
+}

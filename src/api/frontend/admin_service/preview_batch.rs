@@ -1,0 +1,141 @@
+//! `PreviewBatch` finds the executions that a batch job would act on, and returns a plan that binds the job to them.
+//!
+//! # Contract
+//! The preview uses the filter and the scan of a job. If the scan ends within the limits of a plan, the plan lists the
+//! runs. Otherwise it holds their number and the latest start time.
+
+use bristlecone_base::memory;
+use bristlecone_machine::reply::{code, invalid_argument, plain};
+use bristlecone_proto::admin::{BatchPlan, PreviewBatchRequest, PreviewBatchResponse, batch_plan};
+use bristlecone_proto::node::{Scan, ScanPosition};
+use bristlecone_proto::temporal::api::enums::v1::BatchOperationType;
+use bristlecone_proto::temporal::api::workflowservice::v1::StartBatchOperationRequest;
+use bristlecone_query::{Check, Filter, FilterError, Query, Value, parsing_bytes};
+use bristlecone_storage::state::keys::SLOTS;
+use tokio::time::Instant;
+
+use super::super::batch::job::targets::{newest_start, runs, target};
+use super::super::batch::plan::{self, RUNS_MAX};
+use super::super::{Result, batch, errors};
+use super::{Admin, Frontend};
+
+/// A condition that every execution satisfies, and that the counters can count. A job rejects an empty one.
+const EVERYTHING: &str = "ExecutionStatus IS NOT NULL";
+const SAMPLE_RUNS: usize = 10;
+const PAGE_RUNS: u32 = 250;
+/// Maximum size of the ids in a plan. The job stores them in its input and in its memo.
+const ID_BYTES_MAX: usize = 256 << 10;
+
+pub(crate) async fn preview_batch(
+    _: &Admin,
+    frontend: &Frontend,
+    request: PreviewBatchRequest,
+    deadline: Instant,
+) -> Result<PreviewBatchResponse> {
+    let namespace = frontend.namespace(&request.namespace)?;
+    let (id, visibility, now) = (&namespace.record.id, frontend.visibility(), frontend.query_time(&[]));
+    let operation = batch::request::operation_of(request.operation());
+    if operation.is_none() {
+        return Err(invalid_argument(
+            "a preview needs an operation that is not deprecated, such as BATCH_OPERATION_TYPE_TERMINATE_WORKFLOW",
+        ));
+    }
+    if request.run_ids.len() > RUNS_MAX {
+        return Err(invalid_argument(format!("a preview can name at most {RUNS_MAX} runs")));
+    }
+    let parse = |query: &str| {
+        let job = StartBatchOperationRequest {
+            visibility_query: query.into(),
+            operation: operation.clone(),
+            ..Default::default()
+        };
+        let filter = batch::request::filter(&job, &namespace.record.search_attributes, now);
+        filter.map(Option::unwrap_or_default).map_err(|error| errors::bad_query(&error))
+    };
+    let (query, mut filter) = {
+        let _parsing = memory::scratch(2 * parsing_bytes(&request.query))?;
+        let query = query_of_job(&request).map_err(|error| errors::bad_query(&error))?;
+        let filter = parse(&query)?;
+        (query, filter)
+    };
+    let is_selection = !request.run_ids.is_empty();
+    if is_selection {
+        filter = filter.and("RunId", Check::any_of(request.run_ids.into_iter().map(Value::Text).collect()));
+    }
+    let filter = frontend.namespace_data().resolve_workers(id, &filter, deadline).await?.unwrap_or(filter);
+    let started_until = newest_start(visibility, id, &Filter::default(), deadline).await?.unwrap_or(0);
+    let every_run = batch::request::deletes(operation.as_ref());
+    let scan = Scan { from: None, end_slot: SLOTS.into(), every_run, started_until };
+    let (found, is_complete) = find(frontend, id, &filter, scan, deadline).await?;
+    if !is_complete && (found.is_empty() || is_selection) {
+        return Err(plain(
+            code::FAILED_PRECONDITION,
+            "the preview would have to read too many runs; narrow the filter",
+        ));
+    }
+
+    let mut plan = BatchPlan { query, now, started_until, ..BatchPlan::default() };
+    let mut response = PreviewBatchResponse {
+        count: i64::try_from(found.len()).unwrap_or(i64::MAX),
+        sample: found.iter().take(SAMPLE_RUNS).cloned().collect(),
+        is_forwarded: namespace.record.is_forwarded(),
+        ..PreviewBatchResponse::default()
+    };
+    let everything = parse(EVERYTHING)?;
+    let total = match everything.is_countable_from_counters() {
+        true => Some(visibility.count(id, &everything, deadline).await?.count),
+        false => None,
+    };
+    if is_complete {
+        plan.runs = found;
+    } else {
+        match visibility.count(id, &filter, deadline).await {
+            Ok(counted) => (response.count, plan.count_max) = (counted.count, counted.count),
+            Err(rejection) if rejection.code == code::FAILED_PRECONDITION => response.is_lower_bound = true,
+            Err(rejection) => return Err(rejection),
+        }
+    }
+    response.is_everything = total.is_some_and(|total| filter == everything || response.count >= total);
+    response.plan = (response.count > 0).then_some(plan);
+    Ok(response)
+}
+
+fn query_of_job(request: &PreviewBatchRequest) -> std::result::Result<String, FilterError> {
+    use BatchOperationType as T;
+    let (query, condition, _) = Query::split(&request.query)?;
+    if !query.group_by.is_empty() {
+        return Err(FilterError::NotSupported("'GROUP BY' clause".into()));
+    }
+    let condition = if query.condition.is_some() { condition } else { EVERYTHING };
+    Ok(match request.operation() {
+        // A change to an activity would let it run although its workflow is paused.
+        T::UnpauseActivity | T::ResetActivity | T::UpdateActivityOptions => {
+            format!("({condition}) AND ExecutionStatus = 'Running'")
+        }
+        _ => condition.to_owned(),
+    })
+}
+
+/// Returns the first matches, and whether they are all and fit in a plan. Leaves half of the time for a count.
+async fn find(
+    frontend: &Frontend,
+    namespace_id: &str,
+    filter: &Filter,
+    mut scan: Scan,
+    deadline: Instant,
+) -> Result<(Vec<batch_plan::Run>, bool)> {
+    let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+    let mut found: Vec<batch_plan::Run> = Vec::new();
+    loop {
+        let mut page = frontend.visibility().scan(namespace_id, filter, scan.clone(), PAGE_RUNS, deadline).await?;
+        let next: ScanPosition = page.next.take().or(scan.from).unwrap_or_default();
+        found.extend(runs(page).map(target).map(plan::run_of));
+        let fits =
+            found.len() <= RUNS_MAX && found.iter().map(|run| run.business_id.len()).sum::<usize>() <= ID_BYTES_MAX;
+        let is_last = next.slot >= scan.end_slot;
+        if is_last || !fits || Instant::now() >= until {
+            return Ok((found, is_last && fits));
+        }
+        scan.from = Some(next);
+    }
+}

@@ -1,0 +1,98 @@
+//! Counts the runs that retention deletes when a hold ends.
+//!
+//! # Contract
+//! Some runs of a busy cluster expire during any outage, so they need a confirmation only if the cluster has been
+//! stopped for long: since an old restore point, or since a hold began. A namespace that cannot be counted in time is
+//! treated as if it had expired runs.
+
+use std::time::Duration;
+
+use bristlecone_backup::format_time;
+use bristlecone_engine::metadata::retention::{Periods, is_long_stop};
+use bristlecone_engine::metadata::{MetaView, NamespaceEntry};
+use bristlecone_machine::reply;
+use bristlecone_machine::retention::OUTCOMES;
+use bristlecone_machine::time::{RealTime, UnixNanos, nanos};
+use bristlecone_proto::admin::{ResumeClusterRequest, RetentionLoss};
+use tokio::time::Instant;
+
+use super::super::retention::find_loss;
+use super::{Admin, Result};
+
+/// The time for all counts: if they can refuse the resume, and if they are only reported.
+const CHECK_TIME: Duration = Duration::from_secs(20);
+const REPORT_TIME: Duration = Duration::from_secs(2);
+/// The most namespaces that are named. With the limit on each line, this keeps a refusal within gRPC's headers.
+const NAMED_MAX: usize = 5;
+const LINE_BYTES_MAX: usize = 300;
+
+/// Returns a note about the expired runs, if there are any.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` if their deletion needs a confirmation that the request lacks.
+pub(super) async fn check(
+    admin: &Admin,
+    view: &MetaView,
+    request: ResumeClusterRequest,
+    deadline: Instant,
+) -> Result<Option<String>> {
+    let point = view.cluster.restore.as_ref().filter(|it| it.resumed.is_none()).and_then(|it| it.point_time);
+    let Some(since) = point.or(view.cluster.hold.and_then(|hold| hold.since)).as_ref().map(nanos) else {
+        return Ok(None);
+    };
+    let (now, began) = (admin.clock.wall(), Instant::now());
+    let (mut lines, mut total, mut uncounted, mut is_refused) = (Vec::new(), 0, 0, false);
+    let namespaces = Vec::from_iter(view.namespaces().filter(|entry| !entry.is_deleted() && !entry.is_frozen()));
+    for entry in namespaces {
+        let periods = periods_at(entry, now);
+        if periods.is_empty() {
+            continue;
+        }
+        // A shortened retention that took effect during the stop deletes far more than the stop's length suggests.
+        let is_long = is_long_stop(now.saturating_sub(since), &periods) || periods != periods_at(entry, since);
+        let needs_consent = is_long && !request.force && !request.delete_expired;
+        let limit = deadline.min(began + if needs_consent { CHECK_TIME } else { REPORT_TIME });
+        let loss = match Instant::now() < limit {
+            true => find_loss(admin, &entry.record.id, &periods, limit).await,
+            false => RetentionLoss::default(),
+        };
+        is_refused |= needs_consent && loss.expired_runs != Some(0);
+        total += loss.expired_runs.unwrap_or(0);
+        uncounted += usize::from(is_long && loss.expired_runs.is_none());
+        if lines.len() < NAMED_MAX && (is_long || loss.expired_runs.is_some()) {
+            lines.extend(describe(&entry.record.name, &loss));
+        }
+    }
+    let unknown =
+        if uncounted > 0 { format!(", and {uncounted} namespaces could not be counted") } else { String::new() };
+    let found = format!("{total} closed runs are past their retention{unknown}:{}", lines.concat());
+    if is_refused {
+        return Err(reply::failed_precondition(format!(
+            "the cluster has been stopped since {}, and is still held. {found}\nResuming deletes them. To keep them, \
+             first raise the retention with `bristlecone retention set`. Otherwise pass --delete-expired",
+            format_time(since)
+        )));
+    }
+    Ok((!lines.is_empty()).then(|| format!("{found}\nThey will be deleted")))
+}
+
+fn periods_at(entry: &NamespaceEntry, time: UnixNanos) -> Periods {
+    let periods =
+        OUTCOMES.map(|(status, name)| (name.to_owned(), entry.for_machine.retention_of(status, RealTime(time))));
+    periods.into_iter().filter(|(_, period)| *period > 0).collect()
+}
+
+/// Returns a line about one namespace, unless it is known to have no expired runs.
+fn describe(namespace: &str, loss: &RetentionLoss) -> Option<String> {
+    let count = match (loss.expired_runs, loss.closed_runs) {
+        (Some(0), _) => return None,
+        (Some(expired), _) => expired.to_string(),
+        (None, Some(closed)) => format!("up to {closed}"),
+        (None, None) => "unknown".to_owned(),
+    };
+    let ids: Vec<_> = loss.sample.iter().map(|run| format!("{:?}", run.id)).collect();
+    let sample = if ids.is_empty() { String::new() } else { format!(", such as {}", ids.join(", ")) };
+    let mut line = format!("\n  namespace {namespace:?}: {count}{sample}");
+    line.truncate(line.floor_char_boundary(LINE_BYTES_MAX));
+    Some(line)
+}

@@ -1,0 +1,66 @@
+//! Shows what a command is about to delete, and asks before it does.
+
+use std::fmt::Display;
+use std::io::{self, IsTerminal};
+
+use anyhow::ensure;
+use bristlecone_proto::admin::{PreviewBatchRequest, PreviewBatchResponse};
+use bristlecone_proto::temporal::api::enums::v1::BatchOperationType;
+
+use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error, with_deadline};
+use crate::output;
+
+const SAMPLE_IDS: usize = 5;
+
+/// The flag of commands that delete in bulk.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Confirmation {
+    /// Do not ask for confirmation. Required without a terminal.
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+}
+
+impl Confirmation {
+    /// Shows `summary`, and waits for the user's consent unless `--yes` has given it.
+    ///
+    /// # Errors
+    /// The user declined, or cannot be asked.
+    pub(crate) async fn ask(&self, summary: String) -> anyhow::Result<()> {
+        output::note(summary);
+        if self.yes {
+            return Ok(());
+        }
+        ensure!(io::stdin().is_terminal() && !output::is_json(), "nothing was changed; add --yes to confirm");
+        output::note("Continue? [y/N]");
+        let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await??;
+        ensure!(
+            matches!(answer.unwrap_or_default().trim().to_lowercase().as_str(), "y" | "yes"),
+            "nothing was changed"
+        );
+        Ok(())
+    }
+}
+
+/// Returns text such as `12 runs, such as "a", "b"`.
+pub(crate) fn runs_text<'a>(count: impl Display, ids: impl IntoIterator<Item = &'a String>) -> String {
+    let sample: Vec<_> = ids.into_iter().take(SAMPLE_IDS).map(|id| format!("{id:?}")).collect();
+    match sample.as_slice() {
+        [] => "no runs".into(),
+        [only] => format!("1 run, {only}"),
+        _ => format!("{count} runs, such as {}", sample.join(", ")),
+    }
+}
+
+/// Describes the workflow runs that this cluster stores of a namespace, or why that is unknown.
+///
+/// # Errors
+/// No node is reachable.
+pub(crate) async fn runs_of_namespace(target: &Target, namespace: &str) -> anyhow::Result<String> {
+    let operation = BatchOperationType::DeleteWorkflow.into();
+    let request = PreviewBatchRequest { namespace: namespace.to_owned(), operation, ..Default::default() };
+    let preview = target.connect(REQUEST_TIMEOUT).await?.preview_batch(with_deadline(request, REQUEST_TIMEOUT)).await;
+    Ok(match preview.map(tonic::Response::into_inner) {
+        Ok(PreviewBatchResponse { count, sample, .. }) => runs_text(count, sample.iter().map(|run| &run.business_id)),
+        Err(status) => format!("an unknown number of runs ({})", rpc_error(status)),
+    })
+}

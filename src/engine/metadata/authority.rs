@@ -1,0 +1,284 @@
+//! Keeps a tenant from overriding what a cluster admin has decided about its namespace.
+//!
+//! # Contract
+//! Every change carries the [`Authority`] of its caller, and is judged by the settings that it changes, whichever RPC
+//! asked for it. A setting that a cluster admin changes is *reserved*, until a cluster admin removes or releases it.
+//! A tenant can neither change a reserved setting, nor get rid of it by deleting the namespace. The values that a
+//! namespace is registered with are not reserved.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::retention;
+use bristlecone_machine::time::duration_nanos;
+use bristlecone_proto::entity::Rejection;
+pub use bristlecone_proto::node::meta_call::Authority;
+use bristlecone_proto::node::meta_call::Kind;
+use bristlecone_proto::node::{ChangeConcurrencyLimit, MetaReply, QueueKey, TaskKind, UpdateQueueConfig};
+use bristlecone_proto::record::{ConcurrencyLimit, Namespace};
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
+use bristlecone_proto::temporal::api::taskqueue::v1::RateLimitConfig;
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::BatchBuilder;
+
+use super::decide::{decide, put_next_version};
+use super::rules;
+use super::view::{MetaView, NamespaceEntry};
+
+/// The key of namespace data with which a cluster admin releases the setting that its value names, or `all`. The entry
+/// is not stored.
+const RELEASE_KEY: &str = "bristlecone.release";
+/// The setting that covers deprecation, soft deletion, deletion and its delay.
+const STATE: &str = "state";
+/// The longest deletion delay that a tenant may choose, unless the configured one is longer.
+const TENANT_DELAY_NANOS_MAX: i64 = 30 * 86_400 * 1_000_000_000;
+/// A tenant cannot register a name while this many deleted namespaces of that name are still stored.
+const DELETED_NAMESAKES_MAX: usize = 8;
+/// The most bytes in the names of one namespace's reserved settings.
+const RESERVED_BYTES_MAX: usize = 512 << 10;
+
+tokio::task_local! {
+    static CURRENT: Authority;
+}
+
+/// The settings that a change touches, by name, each with whether it has a value afterwards.
+type Touched = BTreeMap<String, bool>;
+
+/// Runs `work`, whose metadata changes then carry `authority`.
+pub fn scope<F: Future>(authority: Authority, work: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(authority, work)
+}
+
+pub(super) fn current() -> Authority {
+    CURRENT.try_with(|authority| *authority).unwrap_or(Authority::System)
+}
+
+/// Like [`decide`], for a caller with this authority.
+///
+/// # Errors
+/// As for [`decide`]. A tenant also gets:
+/// - `PERMISSION_DENIED`: the change would override a cluster admin's decision.
+/// - `RESOURCE_EXHAUSTED`: too many deleted namespaces have the name to register.
+pub(super) fn decide_as(
+    authority: Authority,
+    view: &MetaView,
+    mut call: Kind,
+    now: UnixNanos,
+) -> Result<(BatchBuilder, MetaReply), Rejection> {
+    let released = match &mut call {
+        Kind::PutNamespace(namespace) => namespace.data.remove(RELEASE_KEY),
+        _ => None,
+    };
+    let (mut rows, mut reply) = decide(view, call.clone(), now)?;
+    let known = |id: &str| view.namespace_by_id(id).map(|entry| &entry.record);
+    let owner = |queue: Option<&QueueKey>| known(&queue?.namespace_id);
+    let (before, touched) = match (&call, &reply.namespace) {
+        (Kind::ChangeConcurrencyLimit(change), _) => (owner(change.queue.as_ref()), of_limit(change, &reply)),
+        (Kind::UpdateQueueConfig(update), _) => (owner(update.queue.as_ref()), of_queue(update, &reply)),
+        (_, Some(after)) => {
+            let before = known(&after.id);
+            (before, before.map(|before| of_namespace(before, after)).unwrap_or_default())
+        }
+        (_, None) => (None, Touched::new()),
+    };
+    let Some(before) = before else {
+        if let Some(new) = reply.namespace.as_ref().filter(|_| authority == Authority::Tenant) {
+            check_registration(view, &new.name)?;
+        }
+        return Ok((rows, reply));
+    };
+    let after = reply.namespace.as_ref().unwrap_or(before);
+    let mut reserved = reserved(before, now);
+    match authority {
+        Authority::Tenant if released.is_some() => return Err(denied(format!("{RELEASE_KEY} needs a cluster admin"))),
+        Authority::Tenant => {
+            if let Some(name) = touched.keys().find(|name| reserved.contains(*name)) {
+                return Err(denied(format!(
+                    "a cluster admin has set the {name}, so only a cluster admin can change it"
+                )));
+            }
+            if touched.contains_key(STATE) && after.state() == NamespaceState::Deleted {
+                check_deletion(&call, after, &reserved)?;
+            } else if before.deleted.is_some() && after.deleted.is_none() {
+                check_name(view, &after.name)?;
+            }
+        }
+        Authority::Operator => {
+            reserved.extend(touched.keys().cloned());
+            // A tenant must not keep control of the state by having made the same change first.
+            let is_repeated = matches!(&call, Kind::PutNamespace(it) if it == before && released.is_none());
+            if (is_repeated || matches!(call, Kind::DeleteNamespace(_))) && after.state() != NamespaceState::Registered
+            {
+                reserved.insert(STATE.to_owned());
+            }
+        }
+        Authority::System => {}
+    }
+    reserved.retain(|name| touched.get(name) != Some(&false));
+    if let Some(name) = released {
+        release(&mut reserved, &name)?;
+    }
+    if !reserved.iter().eq(&after.operator_settings) {
+        if reserved.iter().filter(|name| *name != STATE).map(String::len).sum::<usize>() > RESERVED_BYTES_MAX {
+            let text = format!("the namespace has too many reserved settings; release some with {RELEASE_KEY}");
+            return Err(reply::plain(code::RESOURCE_EXHAUSTED, text));
+        }
+        let operator_settings = reserved.into_iter().collect();
+        // This replaces any row that the change has written.
+        let namespace = Namespace { operator_settings, version: before.version, ..after.clone() };
+        reply.namespace = Some(put_next_version(&mut rows, namespace));
+    }
+    Ok((rows, reply))
+}
+
+/// Returns the reserved settings of a namespace, without its expired rules.
+fn reserved(namespace: &Namespace, now: UnixNanos) -> BTreeSet<String> {
+    let mut reserved: BTreeSet<String> = namespace.operator_settings.iter().cloned().collect();
+    for (id, rule) in &namespace.workflow_rules {
+        if rules::expires(rule).is_some_and(|at| at < now) {
+            reserved.remove(&format!("workflow rule {id}"));
+        }
+    }
+    reserved
+}
+
+fn release(reserved: &mut BTreeSet<String>, name: &str) -> Result<(), Rejection> {
+    if name == "all" {
+        reserved.clear();
+    } else if !reserved.remove(name) {
+        let listed = list(reserved);
+        return Err(reply::invalid_argument(format!("{RELEASE_KEY} must be `all` or a reserved setting: [{listed}]")));
+    }
+    Ok(())
+}
+
+/// Keeps the name free that a cluster admin needs to undo its deletion.
+fn check_name(view: &MetaView, name: &str) -> Result<(), Rejection> {
+    let is_reserved =
+        |it: &NamespaceEntry| it.record.former.is_some() && it.record.operator_settings.iter().any(|it| it == STATE);
+    if view.deleted_namespaces(name).any(is_reserved) {
+        return Err(denied(format!("a cluster admin has deleted the namespace {name}, and may still restore it")));
+    }
+    Ok(())
+}
+
+fn check_registration(view: &MetaView, name: &str) -> Result<(), Rejection> {
+    check_name(view, name)?;
+    if view.deleted_namespaces(name).count() >= DELETED_NAMESAKES_MAX {
+        let text = format!(
+            "{DELETED_NAMESAKES_MAX} deleted namespaces named {name} are still stored; retry once one is removed"
+        );
+        return Err(reply::plain(code::RESOURCE_EXHAUSTED, text));
+    }
+    Ok(())
+}
+
+fn check_deletion(call: &Kind, deleted: &Namespace, reserved: &BTreeSet<String>) -> Result<(), Rejection> {
+    if !reserved.is_empty() {
+        let listed = list(reserved);
+        return Err(denied(format!("only a cluster admin can delete this namespace, because one has set: {listed}")));
+    }
+    if deleted.migration_phase().is_held() || deleted.migration_phase().is_exporting() {
+        return Err(denied("only a cluster admin can delete a namespace that is being moved or restored".to_owned()));
+    }
+    let Kind::DeleteNamespace(delete) = call else { return Ok(()) };
+    let (min, max) = (delete.configured_delay_nanos, delete.configured_delay_nanos.max(TENANT_DELAY_NANOS_MAX));
+    if (min..=max).contains(&duration_nanos(deleted.delete_delay.as_ref()).max(0)) {
+        return Ok(());
+    }
+    let [min, max] = [min, max].map(|nanos| nanos / 1_000_000_000);
+    Err(denied(format!(
+        "only a cluster admin can choose a deletion delay below {min}s (frontend.deleteNamespaceNamespaceDeleteDelay) \
+         or above {max}s"
+    )))
+}
+
+fn of_namespace(before: &Namespace, after: &Namespace) -> Touched {
+    let state = |it: &Namespace| (it.state, it.deleted, it.delete_delay, it.former.is_some());
+    // The retention of an outcome overrides the default, so they are one setting.
+    let retention = |it: &Namespace| (it.retention, retention::of_data(&it.data));
+    let archival = |it: &Namespace| {
+        let uris = [it.history_archival_uri.clone(), it.visibility_archival_uri.clone()];
+        (it.history_archival_state, it.visibility_archival_state, uris)
+    };
+    // Ending a grace period takes away the chance to undo the change.
+    let [old, new] = [before, after].map(|it| it.retention_grace.clone().unwrap_or_default());
+    let confirms_archival =
+        (old.archived_history, old.archived_visibility) != (new.archived_history, new.archived_visibility);
+    let mut touched = select([
+        (STATE.to_owned(), state(before) != state(after), after.state() != NamespaceState::Registered),
+        ("retention".to_owned(), retention(before) != retention(after) || old.periods != new.periods, true),
+        ("archival".to_owned(), archival(before) != archival(after) || confirms_archival, true),
+    ]);
+    touched.extend(of_entries("bad binary", &before.bad_binaries, &after.bad_binaries));
+    touched.extend(of_entries("workflow rule", &before.workflow_rules, &after.workflow_rules));
+    touched
+}
+
+fn of_entries<V: PartialEq>(what: &str, before: &BTreeMap<String, V>, after: &BTreeMap<String, V>) -> Touched {
+    let changed = before.keys().chain(after.keys()).filter(|key| before.get(*key) != after.get(*key));
+    changed.map(|key| (format!("{what} {key}"), after.contains_key(key))).collect()
+}
+
+fn of_limit(change: &ChangeConcurrencyLimit, reply: &MetaReply) -> Touched {
+    let (Some(queue), after) = (&change.queue, reply.concurrency_limit.as_ref()) else { return Touched::new() };
+    let of_type = after.and_then(|it| it.workflow_types.get(&change.workflow_type));
+    let (subject, after) = match (queue.kind(), change.workflow_type.as_str()) {
+        (TaskKind::StartQueue, "") => ("all workflows".to_owned(), of_type),
+        (TaskKind::StartQueue, name) => (format!("workflow type {name}"), of_type),
+        _ => (queue_name(queue), after),
+    };
+    let has_total = |limit: Option<&ConcurrencyLimit>| limit.is_some_and(|it| it.queue_max.is_some());
+    // The limit of a named key overrides the default, so they are one setting.
+    let has_keys = |limit: Option<&ConcurrencyLimit>| {
+        limit.is_some_and(|it| it.key_default_max.is_some() || !it.key_max.is_empty())
+    };
+    let (set, all) = (change.set.as_ref(), change.unset_all);
+    let unsets_keys = all || change.unset_key_default_max || !change.unset_keys.is_empty();
+    select([
+        (format!("concurrency limit of {subject}"), has_total(set) || all || change.unset_queue_max, has_total(after)),
+        (format!("per-key concurrency limit of {subject}"), has_keys(set) || unsets_keys, has_keys(after)),
+    ])
+}
+
+fn of_queue(update: &UpdateQueueConfig, reply: &MetaReply) -> Touched {
+    let (Some(queue), Some(request), Some(after)) = (&update.queue, &update.request, &reply.queue_config) else {
+        return Touched::new();
+    };
+    let name = |what: &str| format!("{what} of {}", queue_name(queue));
+    let has_rate = |config: Option<&RateLimitConfig>| config.is_some_and(|it| it.rate_limit.is_some());
+    // A key's weight scales its rate limit, so they are one setting.
+    let changes_fairness = request.update_fairness_key_rate_limit_default.is_some()
+        || !request.set_fairness_weight_overrides.is_empty()
+        || !request.unset_fairness_weight_overrides.is_empty();
+    let has_fairness =
+        has_rate(after.fairness_keys_rate_limit_default.as_ref()) || !after.fairness_weight_overrides.is_empty();
+    let changes_concurrency = request.update_queue_concurrency_limit.is_some();
+    select([
+        (name("concurrency limit"), changes_concurrency, after.queue_concurrency_limit.is_some()),
+        (name("rate limit"), request.update_queue_rate_limit.is_some(), has_rate(after.queue_rate_limit.as_ref())),
+        (name("fairness"), changes_fairness, has_fairness),
+    ])
+}
+
+/// Takes the name of each setting, whether it is touched, and whether it has a value afterwards.
+fn select<const N: usize>(settings: [(String, bool, bool); N]) -> Touched {
+    settings.into_iter().filter_map(|(name, is_touched, has_value)| is_touched.then_some((name, has_value))).collect()
+}
+
+fn queue_name(queue: &QueueKey) -> String {
+    let kind = queue.kind().as_str_name().trim_start_matches("TASK_KIND_").to_lowercase();
+    format!("{kind} queue {}", queue.name)
+}
+
+/// Lists the first few settings for an error message.
+fn list(names: &BTreeSet<String>) -> String {
+    const LISTED_MAX: usize = 5;
+    let more = (names.len() > LISTED_MAX).then(|| format!("and {} more", names.len() - LISTED_MAX));
+    names.iter().take(LISTED_MAX).cloned().chain(more).collect::<Vec<_>>().join(", ")
+}
+
+fn denied(reason: String) -> Rejection {
+    reply::with_detail(code::PERMISSION_DENIED, reason.clone(), &PermissionDeniedFailure { reason })
+}

@@ -1,0 +1,173 @@
+//! The checks that guard the removal of a member or a namespace, and the change of a namespace's owner.
+
+use bristlecone_proto::migration::{Cutover, Migration, Phase};
+use bristlecone_proto::node::meta_call::Kind;
+use bristlecone_proto::node::migration_change::{Advance, Begin, Kind as Change};
+use bristlecone_proto::node::{AllocateNode, DeleteNamespace, Done, MigrationChange, RenameNamespace, SetMemberState};
+use bristlecone_proto::record::member::State;
+use bristlecone_proto::record::{Cluster, Founding, Hold, Member, Namespace};
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use prost_types::Timestamp;
+
+use super::MetaView;
+use super::decide::decide;
+
+const ID: &str = "id";
+
+#[test]
+fn a_cluster_is_initialized_only_once() {
+    let view = apply(&with(namespace()), Kind::SetMemberState(set_state(State::Removed)));
+    assert_eq!(apply(&view, initialize(namespace())).state_of(2), State::Removed);
+}
+
+#[test]
+fn a_removal_is_permanent_and_a_cancelled_leave_removes_nothing() {
+    let view = with(namespace());
+    let end_of_leave = SetMemberState { only_if_leaving: true, ..set_state(State::Removed) };
+    assert_refused(&view, Kind::SetMemberState(end_of_leave), "no longer leaving");
+    let view = apply(&view, Kind::SetMemberState(set_state(State::Removed)));
+    assert_refused(&view, Kind::SetMemberState(set_state(State::Active)), "permanent");
+}
+
+#[test]
+fn a_join_adds_one_member_and_takes_no_name_or_address_of_another() {
+    let join = |member| {
+        Kind::AllocateNode(AllocateNode { member: Some(member), request_key: "key".into(), ..Default::default() })
+    };
+    let view = with(namespace());
+    assert_refused(&view, join(Member { name: member(1).name, ..member(3) }), "already has");
+    assert_refused(&view, join(Member { name: member(3).name, ..member(1) }), "already has");
+    assert_eq!(apply(&apply(&view, join(member(3))), join(member(3))).members().count(), 3);
+}
+
+#[test]
+fn a_namespace_that_is_not_deleted_keeps_its_record_and_its_name() {
+    let view = with(namespace());
+    assert_refused(&view, Kind::RemoveNamespace(ID.into()), "only a deleted namespace");
+    let rename = RenameNamespace { id: ID.into(), new_name: "other".into() };
+    assert_refused(&view, Kind::RenameNamespace(rename), "undeleted concurrently");
+    let namesake = Namespace { id: "other".into(), ..namespace() };
+    assert_refused(&view, Kind::PutNamespace(namesake.clone()), "already exists");
+    let replace = Begin { namespace: Some(namesake), replaces: ID.into() };
+    assert_refused(&view, change(Change::Begin(replace)), "changed concurrently");
+    assert_refused(&view, Kind::PutNamespace(Namespace { version: 7, ..deleted() }), "changed concurrently");
+    let held = apply(&view, Kind::Hold(Hold { is_read_only: true, ..Hold::default() }));
+    assert_refused(&held, delete(), "read-only");
+}
+
+#[test]
+fn a_namespace_whose_removal_has_begun_does_not_return() {
+    let view = with(deleted());
+    assert_refused(&view, Kind::UndeleteNamespace(ID.into()), "too late");
+    assert_refused(&view, import(), "has not been removed yet");
+    assert_refused(&view, change(Change::BeginExport(Migration::default())), "not found");
+    let view = apply(&view, Kind::RemoveNamespace(ID.into()));
+    assert_refused(&view, Kind::PutNamespace(Namespace { version: 1, ..namespace() }), "not found");
+}
+
+#[test]
+fn an_undeleted_namespace_does_not_take_the_name_of_its_successor() {
+    let mut old = Namespace { name: "shop-deleted".into(), ..deleted() };
+    old.former.get_or_insert_default().name = namespace().name;
+    let view = apply(&with(old), Kind::PutNamespace(Namespace { id: "other".into(), ..namespace() }));
+    assert_refused(&view, Kind::UndeleteNamespace(ID.into()), "another namespace has the name");
+}
+
+#[test]
+fn a_namespace_is_not_deleted_while_it_has_work_in_temporal() {
+    let stop = || change(Change::StopForwarding(Done {}));
+    for phase in [Phase::Copying, Phase::Sealed, Phase::ExportHeld, Phase::ExportUndoing] {
+        assert_refused(&migrating(phase, |_| {}), delete(), "is being migrated");
+        assert_refused(&migrating(phase, |_| {}), stop(), "cannot be deleted");
+    }
+    let paused = migrating(Phase::Forwarding, |migration| migration.has_paused_schedules = true);
+    assert_refused(&paused, stop(), "have not been resumed");
+}
+
+#[test]
+fn no_migration_command_deletes_or_overwrites_a_namespace_that_is_served_here() {
+    for phase in [Phase::Watching, Phase::Completed] {
+        let view = migrating(phase, |_| {});
+        assert_refused(&view, change(Change::StopForwarding(Done {})), "cannot be deleted");
+        assert_refused(&view, change(Change::Abort(Done {})), "too late");
+        assert_refused(&view, change(Change::Settings(namespace())), "no longer in that phase");
+        assert_refused(&view, change(Change::BeginRestore(namespace())), "has that id");
+        assert_refused(&view, import(), "already been moved");
+    }
+}
+
+#[test]
+fn an_incomplete_copy_never_becomes_the_owner() {
+    let view = migrating(Phase::Copying, |_| {});
+    for to in [Phase::Preparing, Phase::Watching] {
+        let step = Advance { from: Phase::Copying.into(), to: to.into(), failure: String::new() };
+        assert_refused(&view, change(Change::Advance(step)), "no longer in that phase");
+    }
+    assert_refused(&view, change(Change::BeginExport(Migration::default())), "cannot be exported");
+    for call in [change(Change::EndRestore(Done {})), Kind::PutNamespace(Namespace { version: 1, ..namespace() })] {
+        assert_eq!(apply(&view, call).namespace_by_id(ID).unwrap().record.migration_phase(), Phase::Copying);
+    }
+    let cut_over = change(Change::RequestCutover(Cutover::default()));
+    assert_refused(&migrating(Phase::Suspended, |_| {}), cut_over, "cannot be cut over");
+    let later = migrating(Phase::Copying, |migration| migration.attempt = 2);
+    assert_refused(&later, change(Change::ResumedSchedules(Done {})), "no longer in that phase");
+}
+
+#[track_caller]
+fn assert_refused(view: &MetaView, call: Kind, reason: &str) {
+    let message = decide(view, call, 0).map(drop).expect_err(reason).message;
+    assert!(message.contains(reason), "{message}");
+}
+
+#[track_caller]
+fn apply(view: &MetaView, call: Kind) -> MetaView {
+    let (rows, _) = decide(view, call, 0).unwrap();
+    view.after(view.index + 1, &rows.finish().unwrap()).unwrap()
+}
+
+/// Returns a cluster with two members and this namespace.
+fn with(namespace: Namespace) -> MetaView {
+    apply(&MetaView::default(), initialize(namespace))
+}
+
+fn migrating(phase: Phase, adjust: fn(&mut Migration)) -> MetaView {
+    let mut migration = Migration { phase: phase.into(), ..Migration::default() };
+    adjust(&mut migration);
+    with(Namespace { migration: Some(Box::new(migration)), ..namespace() })
+}
+
+fn initialize(namespace: Namespace) -> Kind {
+    let cluster = Some(Cluster { cluster_id: "cluster".into(), next_node_id: 3, ..Cluster::default() });
+    let (members, namespaces) = (vec![member(1), member(2)], vec![namespace]);
+    Kind::Initialize(Founding { cluster, members, namespaces, ..Founding::default() })
+}
+
+fn member(node_id: u64) -> Member {
+    let (name, internal_address) = (format!("n{node_id}"), format!("n{node_id}:7234"));
+    Member { node_id, name, internal_address, state: State::Active.into(), ..Member::default() }
+}
+
+fn set_state(state: State) -> SetMemberState {
+    SetMemberState { node_id: 2, state: state.into(), ..SetMemberState::default() }
+}
+
+fn namespace() -> Namespace {
+    Namespace { id: ID.into(), name: "shop".into(), state: NamespaceState::Registered.into(), ..Namespace::default() }
+}
+
+fn deleted() -> Namespace {
+    Namespace { state: NamespaceState::Deleted.into(), deleted: Some(Timestamp::default()), ..namespace() }
+}
+
+fn delete() -> Kind {
+    let namespace = Some(Namespace { version: 1, ..deleted() });
+    Kind::DeleteNamespace(DeleteNamespace { namespace, ..DeleteNamespace::default() })
+}
+
+fn import() -> Kind {
+    change(Change::Begin(Begin { namespace: Some(namespace()), replaces: String::new() }))
+}
+
+fn change(kind: Change) -> Kind {
+    Kind::Migration(Box::new(MigrationChange { namespace_id: ID.into(), attempt: 0, kind: Some(kind) }))
+}

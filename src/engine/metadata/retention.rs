@@ -1,0 +1,109 @@
+//! Tracks the former settings that protect closed runs during the grace period of a retention (`grace.rs`).
+//!
+//! # Contract
+//! A namespace's record always has the configured settings. Its [`RetentionGrace`] has, for each shortened outcome, the
+//! longest retention since the period began. Setting that retention again undoes the change. Runs may still be waiting
+//! for archival when it is turned off, so no run expires after that change.
+
+use std::collections::BTreeMap;
+
+use bristlecone_machine::retention::{KEY_PREFIX, OUTCOMES, format_period, of_data};
+use bristlecone_machine::time::{duration, duration_nanos};
+use bristlecone_proto::record::{Namespace, RetentionGrace};
+use bristlecone_proto::temporal::api::enums::v1::ArchivalState;
+use bristlecone_proto::temporal::api::namespace::v1::{NamespaceConfig, UpdateNamespaceInfo};
+use bristlecone_proto::temporal::api::workflowservice::v1::UpdateNamespaceRequest;
+
+/// Retentions in nanoseconds, by the name of the outcome.
+pub type Periods = BTreeMap<String, i64>;
+
+const SECOND: i64 = 1_000_000_000;
+const HOUR: i64 = 3_600 * SECOND;
+
+/// Returns whether retention has been stopped for so many nanoseconds that it must not continue unannounced: for an
+/// hour, or for half of the shortest of `periods`.
+pub fn is_long_stop(length: i64, periods: &Periods) -> bool {
+    periods.values().any(|period| length > HOUR.min(period / 2))
+}
+
+/// Lengthens the retentions in the grace period by at least `nanos`, after an undeletion.
+pub(super) fn keep_longer(namespace: &mut Namespace, nanos: i64) {
+    let unit = if nanos > HOUR { HOUR } else { SECOND };
+    let (extra, periods) = ((nanos / unit + 1).saturating_mul(unit), configured(namespace));
+    let default = duration_nanos(namespace.retention.as_ref());
+    let grace = namespace.retention_grace.get_or_insert_default();
+    for (outcome, period) in periods {
+        let kept = grace.periods.entry(outcome).or_insert(period);
+        *kept = kept.saturating_add(extra);
+    }
+    grace.default_period = grace.default_period.max(default).saturating_add(extra);
+    grace.follows_undeletion = true;
+}
+
+/// Returns the configured retention of every outcome.
+pub fn configured(namespace: &Namespace) -> Periods {
+    let (own, default) = (of_data(&namespace.data), duration_nanos(namespace.retention.as_ref()));
+    OUTCOMES.map(|(status, name)| (name.to_owned(), own.get(&status).copied().unwrap_or(default))).into()
+}
+
+/// Updates `after.retention_grace` for the change from `before`, except for its end. Returns whether the change
+/// shortens a retention or turns archival off.
+pub fn follow_change(before: &Namespace, after: &mut Namespace) -> bool {
+    let (mut grace, periods) = (after.retention_grace.take().unwrap_or_default(), configured(after));
+    let is_longer = |outcome: &String, former: i64| periods.get(outcome).is_some_and(|period| former > *period);
+    let mut is_shortened = false;
+    for (outcome, former) in configured(before).into_iter().filter(|(outcome, former)| is_longer(outcome, *former)) {
+        grace.periods.entry(outcome).or_insert(former);
+        is_shortened = true;
+    }
+    grace.periods.retain(|outcome, former| is_longer(outcome, *former));
+    grace.default_period = grace.default_period.max(duration_nanos(before.retention.as_ref()));
+    for (is_pending, old, new) in [
+        (&mut grace.archived_history, before.history_archival_state(), after.history_archival_state()),
+        (&mut grace.archived_visibility, before.visibility_archival_state(), after.visibility_archival_state()),
+    ] {
+        let (was_on, is_off) = (old == ArchivalState::Enabled, new != ArchivalState::Enabled);
+        is_shortened |= was_on && is_off;
+        *is_pending = (*is_pending || was_on) && is_off;
+    }
+    after.retention_grace =
+        Some(grace).filter(|it| !it.periods.is_empty() || it.archived_history || it.archived_visibility);
+    is_shortened
+}
+
+/// Describes the changes in `grace`, such as `completed, failed from 90d to 90m`.
+pub fn describe(namespace: &Namespace, grace: &RetentionGrace) -> Vec<String> {
+    let mut by_change = BTreeMap::<_, Vec<_>>::new();
+    for (outcome, period) in configured(namespace) {
+        if let Some(former) = grace.periods.get(&outcome) {
+            by_change.entry((*former, period)).or_default().push(outcome);
+        }
+    }
+    let shortened = by_change.into_iter().map(|((former, period), outcomes)| {
+        let outcomes = if outcomes.len() == OUTCOMES.len() { "all outcomes".to_owned() } else { outcomes.join(", ") };
+        let cause = if grace.follows_undeletion { " (extended by the undeletion)" } else { "" };
+        format!("{outcomes} from {}{cause} to {}", format_period(former), format_period(period))
+    });
+    let history = grace.archived_history.then(|| "history archival off".to_owned());
+    shortened.chain(history).chain(grace.archived_visibility.then(|| "visibility archival off".to_owned())).collect()
+}
+
+/// Returns the request that restores the settings in `grace`. It shortens nothing.
+pub fn undo(namespace: &Namespace, grace: &RetentionGrace) -> UpdateNamespaceRequest {
+    let key = |outcome: &String| format!("{KEY_PREFIX}{outcome}");
+    let (by_default, own): (Vec<_>, Vec<_>) = (grace.periods.iter())
+        .partition(|(outcome, former)| **former == grace.default_period && !namespace.data.contains_key(&key(outcome)));
+    let data = own.into_iter().map(|(outcome, former)| (key(outcome), format_period(*former))).collect();
+    let state = |was_on| if was_on { ArchivalState::Enabled } else { ArchivalState::Unspecified };
+    UpdateNamespaceRequest {
+        namespace: namespace.name.clone(),
+        update_info: Some(UpdateNamespaceInfo { data, ..Default::default() }),
+        config: Some(NamespaceConfig {
+            workflow_execution_retention_ttl: (!by_default.is_empty()).then(|| duration(grace.default_period)),
+            history_archival_state: state(grace.archived_history).into(),
+            visibility_archival_state: state(grace.archived_visibility).into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}

@@ -1,0 +1,16 @@
+//! Carries the condition of a batch job's operation to the inputs that the operation's handler sends.
+
+use bristlecone_proto::entity::BatchCondition;
+
+tokio::task_local! {
+    static CURRENT: Option<Box<BatchCondition>>;
+}
+
+/// Runs `work`. The inputs that it sends through a batch job's router take effect only if `condition` holds.
+pub fn only_if<F: Future>(condition: Option<Box<BatchCondition>>, work: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(condition, work)
+}
+
+pub(super) fn current() -> Option<Box<BatchCondition>> {
+    CURRENT.try_with(Clone::clone).ok().flatten()
+}

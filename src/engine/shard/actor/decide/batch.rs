@@ -1,0 +1,40 @@
+//! Checks that a run still matches the filter of a batch job, in the step that applies the job's operation to it.
+
+use bristlecone_machine::{Entity, Run, reply};
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{Input, Rejection};
+use bristlecone_query::Filter;
+
+use crate::metadata::MetaView;
+use crate::visibility::matches_run;
+
+/// Rejects an input whose `BatchCondition` does not hold.
+pub(super) fn check_condition(entity: &Entity, input: &Input, meta: &MetaView) -> Result<(), Rejection> {
+    let Some(origin) = &input.origin else { return Ok(()) };
+    let Some(condition) = &origin.batch_condition else { return Ok(()) };
+    // The state machine reports a repeated operation as such. Staging changes nothing visible.
+    let is_repeated = entity.record.as_ref().is_some_and(|record| record.batch_jobs.contains(&origin.batch_job));
+    if is_repeated || matches!(input.kind, Some(Kind::Stage(_))) {
+        return Ok(());
+    }
+    // The open run and the run that the input names are loaded, if they exist. Any other run can no longer change.
+    if let Some(run) = entity.runs.get(&condition.run_id) {
+        let filter = Filter::from_text(&condition.filter).map_err(|_| reply::not_understood("filter"))?;
+        if !matches_run(&filter, entity, run, meta) {
+            return Err(reply::not_found("the run no longer matches the filter of the batch job"));
+        }
+    }
+    let Some(Kind::Reset(reset)) = &input.kind else { return Ok(()) };
+    let base = reset.request.as_ref().and_then(|it| entity.runs.get(&it.workflow_execution.as_ref()?.run_id));
+    let protected = entity.current().filter(|run| run.is_running() && run.start_time > condition.replaceable_until);
+    match base.zip(protected) {
+        Some((base, open)) if !is_same_workflow(base, open) => {
+            Err(reply::not_found("the workflow id has been reused, and a reset would terminate the new workflow"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn is_same_workflow(a: &Run, b: &Run) -> bool {
+    a.started.first_execution_run_id == b.started.first_execution_run_id
+}

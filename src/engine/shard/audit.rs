@@ -1,0 +1,189 @@
+//! Finds the terminations and deletions in a step, for the audit log.
+//!
+//! # Contract
+//! A [`Removal`] is derived from the rows that a step writes, so no kind of input can avoid it. The input only supplies
+//! the [`Cause`]. A batch is proposed only after its removals are on disk, except for those that are merely
+//! [counted](Removal::is_only_counted). While the log cannot be written, a step that needs a record is rejected, and
+//! all other steps continue.
+
+use bristlecone_machine::{Entity, Row, Step};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{EntityId, Input};
+use bristlecone_proto::migration::Phase;
+use bristlecone_proto::temporal::api::enums::v1::{ParentClosePolicy, WorkflowExecutionStatus as Status};
+use futures::future::BoxFuture;
+
+use super::{CallError, ShardContext};
+use crate::metadata::MetaView;
+
+/// The audit log, as the shards use it.
+pub trait RemovalLog: std::fmt::Debug + Send + Sync {
+    /// Checks that records can be written, without waiting.
+    ///
+    /// # Errors
+    /// [`CallError::AuditFailed`] from a failed write until the log has recovered.
+    fn check_writable(&self) -> Result<(), CallError>;
+
+    /// Records that `removals` are about to be proposed. Returns the number of the first record once all are on disk,
+    /// or `None` if that fails or times out.
+    fn begin_removals<'a>(&'a self, removals: &'a [Removal]) -> BoxFuture<'a, Option<u64>>;
+
+    /// Records whether the removals that began with the number `first` are known to have committed.
+    fn finish_removals(&self, first: u64, removals: &[Removal], is_committed: bool);
+
+    /// Adds committed removals to the periodic summaries.
+    fn count_removals(&self, removals: Vec<Removal>);
+}
+
+/// The termination or deletion of one run or schedule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Removal {
+    /// Its entity. The name of a deleted namespace is the original one.
+    pub entity: EntityId,
+    /// Empty for a schedule.
+    pub run_id: String,
+    /// What happens to it.
+    pub effect: Effect,
+    /// Why it happens.
+    pub cause: Cause,
+    /// The workflow, schedule or batch job that asked for it.
+    pub initiator: Option<EntityId>,
+}
+
+/// What a removal does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// It terminates an open run.
+    Terminated,
+    /// It deletes a schedule, or a run that is open or unreadable.
+    Deleted,
+    /// It deletes a closed run.
+    DeletedClosed,
+}
+
+/// The reason for a removal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// A client's call to terminate or delete.
+    Request,
+    /// A batch job.
+    BatchJob,
+    /// A start whose id reuse or conflict policy replaces the run.
+    IdPolicy,
+    /// A reset replaces the run.
+    Reset,
+    /// The run's parent has closed.
+    ParentClosePolicy,
+    /// The run's schedule starts another one.
+    OverlapPolicy,
+    /// The run exceeds a limit.
+    Limit,
+    /// A closed run or a finished schedule has been kept for long enough.
+    Retention,
+    /// The namespace is deleted.
+    NamespaceDeletion,
+    /// A migration drops its copy of something that Temporal owns.
+    Migration,
+}
+
+impl Removal {
+    /// Returns whether this is routine cleanup. That affects every run, so its records would displace all others.
+    pub fn is_only_counted(&self) -> bool {
+        let is_cleanup = matches!(self.cause, Cause::Retention | Cause::NamespaceDeletion);
+        self.cause == Cause::Migration || (is_cleanup && self.effect == Effect::DeletedClosed)
+    }
+
+    /// Describes an `effect` of `input` on a run of the entity `id`.
+    pub(super) fn new(meta: &MetaView, id: &EntityId, input: &Input, run_id: &str, effect: Effect) -> Self {
+        let named = |id: &EntityId| match meta.namespace_by_id(&id.namespace_id) {
+            Some(namespace) => EntityId { namespace: namespace.original_name().to_owned(), ..id.clone() },
+            None => id.clone(),
+        };
+        let initiator = input.origin.as_ref().and_then(|origin| origin.initiator.as_deref().or(origin.sender.as_ref()));
+        let cause = Cause::of(meta, id, input, effect);
+        Self { entity: named(id), run_id: run_id.to_owned(), effect, cause, initiator: initiator.map(named) }
+    }
+}
+
+impl Cause {
+    /// Returns the value of the field `cause` in an audit record.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Request => "request",
+            Self::BatchJob => "batch_job",
+            Self::IdPolicy => "id_policy",
+            Self::Reset => "reset",
+            Self::ParentClosePolicy => "parent_close_policy",
+            Self::OverlapPolicy => "overlap_policy",
+            Self::Limit => "limit",
+            Self::Retention => "retention",
+            Self::NamespaceDeletion => "namespace_deletion",
+            Self::Migration => "migration",
+        }
+    }
+
+    fn of(meta: &MetaView, id: &EntityId, input: &Input, effect: Effect) -> Self {
+        let namespace = meta.namespace_by_id(&id.namespace_id).map(|entry| &entry.record);
+        let is_discarded = namespace.is_some_and(|it| it.migration_phase() == Phase::Discarding);
+        let is_deleted = namespace.is_some_and(|it| it.deleted.is_some() && it.former.is_none());
+        let origin = input.internal_origin();
+        let sender = origin.and_then(|origin| origin.sender.as_ref()).map(EntityId::kind);
+        match &input.kind {
+            _ if origin.is_some_and(|origin| origin.batch_job != 0) => Self::BatchJob,
+            Some(Kind::Import(import)) if import.is_copy => Self::Migration,
+            Some(Kind::Delete(_) | Kind::PurgeEntity(_)) if is_discarded => Self::Migration,
+            Some(Kind::Delete(_) | Kind::PurgeEntity(_)) if is_deleted => Self::NamespaceDeletion,
+            Some(Kind::PurgeRun(_) | Kind::Archived(_)) => Self::Retention,
+            Some(Kind::Terminate(_)) if sender == Some(EntityKind::Schedule) => Self::OverlapPolicy,
+            Some(Kind::Terminate(_) | Kind::TerminateStandalone(_) | Kind::TerminateNexus(_)) => Self::Request,
+            Some(Kind::Delete(_) | Kind::DeleteSchedule(_)) => Self::Request,
+            Some(Kind::Reset(_)) => Self::Reset,
+            Some(Kind::ParentClosed(it)) if it.policy() != ParentClosePolicy::RequestCancel => Self::ParentClosePolicy,
+            _ if id.kind() == EntityKind::Schedule => Self::Retention,
+            _ if effect == Effect::Terminated => Self::Limit,
+            _ => Self::Request,
+        }
+    }
+}
+
+/// Returns the removals of a step on the entity `before`.
+pub(super) fn of_step(meta: &MetaView, before: &Entity, input: &Input, step: &Step) -> Vec<Removal> {
+    // A staged run was never visible, and an imported one has closed in another cluster.
+    let is_copied = matches!(input.kind, Some(Kind::Import(_) | Kind::Stage(_)));
+    let was_open = |run_id: &str| before.runs.get(run_id).map(|run| run.is_running());
+    let removal = |row: &Row| {
+        let (run_id, effect) = match row {
+            Row::Head { run_id, head: Some(head) }
+                if head.status() == Status::Terminated && !is_copied && was_open(run_id) != Some(false) =>
+            {
+                (run_id.as_str(), Effect::Terminated)
+            }
+            Row::PurgeRun { run_id } if was_open(run_id)? => (run_id.as_str(), Effect::Deleted),
+            Row::PurgeRun { run_id } => (run_id.as_str(), Effect::DeletedClosed),
+            Row::Schedule(None) => ("", Effect::Deleted),
+            _ => return None,
+        };
+        let mut removal = Removal::new(meta, &before.id, input, run_id, effect);
+        // The input does not tell these two apart: a signal-with-start can cause either.
+        let is_replaced = step.next.as_ref().and_then(Entity::current).is_some_and(|run| run.id != run_id);
+        if removal.cause == Cause::Limit && is_replaced {
+            removal.cause = Cause::IdPolicy;
+        }
+        Some(removal)
+    };
+    step.rows.iter().filter_map(removal).collect()
+}
+
+/// Returns the removals that `find` yields, or none if this node has no audit log.
+///
+/// # Errors
+/// [`CallError::AuditFailed`] if one of them needs a record, and the log cannot be written.
+pub(super) fn admit(ctx: &ShardContext, find: impl FnOnce() -> Vec<Removal>) -> Result<Vec<Removal>, CallError> {
+    let Some(log) = &ctx.audit else { return Ok(Vec::new()) };
+    let removals = find();
+    if !removals.iter().all(Removal::is_only_counted) {
+        log.check_writable()?;
+    }
+    Ok(removals)
+}

@@ -1,0 +1,26 @@
+//! Computes the next times of a spec that belongs to no schedule yet.
+
+use alloc::vec::Vec;
+
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleSpec};
+
+use super::{Spec, canonical_spec};
+use crate::reply;
+use crate::time::UnixNanos;
+
+const TIMES_MAX: usize = 5;
+/// The search budget.
+const PROBES: usize = 10_000;
+
+/// Returns the first five times after `now`, without jitter, and whether the search ran out of its budget.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`, as in `CreateSchedule`, if the spec is invalid.
+pub fn preview(spec: Option<ScheduleSpec>, now: UnixNanos) -> Result<(Vec<UnixNanos>, bool), Rejection> {
+    let canonical = canonical_spec(&Schedule { spec, ..Schedule::default() })?;
+    let spec = Spec::new(&ScheduleSpec { jitter: None, ..canonical }).map_err(reply::invalid_argument)?;
+    let mut search = spec.after("", now, PROBES);
+    let times = search.by_ref().take(TIMES_MAX).map(|next| next.nominal).collect();
+    Ok((times, search.is_exhausted()))
+}

@@ -1,0 +1,36 @@
+//! Detects a workflow whose runs keep failing, and are started again by a retry policy or a cron schedule.
+//!
+//! # Contract
+//! The open run is stuck from the third consecutive failure, until its history has got past the point at which the
+//! earlier runs failed. Otherwise a long workflow would stay marked for months after an outage.
+
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::String;
+
+use bristlecone_proto::record::StuckState;
+use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
+use bristlecone_proto::temporal::api::failure::v1::Failure;
+
+use super::{FAILURES_MIN, is_benign, workflow_type};
+use crate::entity::Run;
+
+/// Returns the initial state of the successor of a run that has closed with `failure`.
+pub(crate) fn for_successor(closed: &Run, failure: Option<&Failure>) -> Option<Box<StuckState>> {
+    if failure.is_none_or(is_benign) {
+        return None;
+    }
+    let (count, furthest) =
+        closed.head.stuck_state.as_ref().map_or((0, 0), |it| (it.failed_runs, it.failed_at_event_id));
+    // A run that timed out has survived all its workflow tasks, so progress says nothing about the next one.
+    let timed_out = closed.head.status() == WorkflowExecutionStatus::TimedOut;
+    let failed_at = if timed_out { i64::MAX } else { closed.head.previous_started_event_id };
+    let (failed_runs, failed_at_event_id) = (count.saturating_add(1), furthest.max(failed_at));
+    Some(Box::new(StuckState { failed_runs, failed_at_event_id, ..StuckState::default() }))
+}
+
+pub(super) fn reason(run: &Run) -> Option<String> {
+    let state = run.head.stuck_state.as_ref()?;
+    let is_stuck = state.failed_runs >= FAILURES_MIN && run.head.previous_started_event_id < state.failed_at_event_id;
+    is_stuck.then(|| format!("WorkflowRunsFailing:{}", workflow_type(run)))
+}
