@@ -9,6 +9,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use bristlecone_base::tls::reload::Files;
 use bristlecone_base::tls::{self, CertificateInfo, format_time, unix_now};
+use bristlecone_transport::tls::authority::new_key;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType,
@@ -44,7 +45,7 @@ impl Authority {
         let mut params = params(&format!("{name} {:08x}", rand::random::<u32>()), expiry(CA_TTL_SECONDS))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let issued = Issued::new(&params.self_signed(&key)?, &key)?;
         Ok((Self { issuer: Issuer::new(params, key), not_after: issued.info.not_after }, issued))
     }
@@ -102,7 +103,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![usage];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         Issued::new(&params.signed_by(&key, &self.issuer)?, &key)
     }
 }

@@ -12,7 +12,7 @@ use bristlecone_proto::record::Authority;
 use bytes::Bytes;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PublicKeyData, SanType,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
@@ -31,12 +31,20 @@ pub(super) const CLUSTER_URI: &str = "urn:bristlecone:cluster:";
 /// The only name in a certificate that identifies no node.
 pub(super) const ANONYMOUS_NAME: &str = "anonymous.invalid";
 
-/// Generates an ECDSA P-256 key, in PKCS#8.
+/// Generates an ECDSA P-256 key. A handshake with P-384, which is rcgen's default, takes several times the CPU.
+///
+/// # Errors
+/// The operating system provides no randomness.
+pub fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
+
+/// Like [`new_key`], in PKCS#8.
 ///
 /// # Errors
 /// The operating system provides no randomness.
 pub fn generate_key() -> anyhow::Result<Bytes> {
-    Ok(KeyPair::generate()?.serialize_der().into())
+    Ok(new_key()?.serialize_der().into())
 }
 
 /// Returns the digest of the public half of `key`, which a member registers in the metadata.
@@ -52,7 +60,7 @@ pub fn key_digest(key: &[u8]) -> anyhow::Result<Bytes> {
 /// # Errors
 /// The operating system provides no randomness.
 pub fn create() -> anyhow::Result<Authority> {
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     let mut params = named(&format!("Bristlecone node CA {}", short_id(&Sha256::digest(key.public_key_raw()))));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -116,4 +124,16 @@ fn named(common_name: &str) -> CertificateParams {
 
 fn certified(certificate: rcgen::Certificate, key: KeyPair) -> anyhow::Result<Arc<CertifiedKey>> {
     Ok(Arc::new(CertifiedKey::from_der(vec![certificate.into()], key.into(), &provider())?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_on_the_documented_curve() {
+        for key in [generate_key().unwrap(), create().unwrap().key] {
+            assert_eq!(KeyPair::try_from(&*key).unwrap().algorithm(), &PKCS_ECDSA_P256_SHA256);
+        }
+    }
 }
