@@ -79,6 +79,18 @@ async def ran_every_second_once(client, name):
     await until(has_caught_up, f"every time of schedule {name}")
 
 
+async def has_used_each_action_once(client, name, actions):
+    """Temporal deducts an action before it starts the workflow, and counts it afterwards. Waits for a moment between
+    two actions."""
+
+    async def adds_up():
+        described = await client.get_schedule_handle(name).describe()
+        assert described.schedule.state.remaining_actions + described.info.num_actions == actions
+        return True
+
+    await until(adds_up, f"the actions of schedule {name}")
+
+
 class Migration:
     """Runs the commands for one namespace."""
 
@@ -217,7 +229,8 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
         state = described.schedule.state
         assert (state.paused, state.note) == (before.paused, before.note)
         assert described.schedule.spec.jitter == every_second(name, before).spec.jitter
-        assert not before.limited_actions or state.remaining_actions + described.info.num_actions == 1000
+        if before.limited_actions:
+            await has_used_each_action_once(source, name, before.remaining_actions)
     for name in states:
         await source.get_schedule_handle(name).delete()
 

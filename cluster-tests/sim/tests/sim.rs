@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Output};
+use std::thread;
 
 use bristlecone_sim::campaign::{self, Campaign};
 use bristlecone_sim::invariants::linearizability::{Runs, find_order};
@@ -15,16 +16,20 @@ use bristlecone_sim::linear::{Call, CallResult, Op};
 use bristlecone_sim::scenarios;
 use bristlecone_storage::planted::Bug;
 use bristlecone_tier::tier;
+use parking_lot::Mutex;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_sim");
 
+fn cores() -> u64 {
+    thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
+}
+
 fn campaign(first: u64, seeds: u64) -> Campaign {
-    let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
     Campaign {
         program: PROGRAM.into(),
         first,
         seeds,
-        jobs,
+        jobs: cores(),
         twice_every: 10,
         runs_scenarios: false,
         plant: None,
@@ -69,10 +74,19 @@ fn run_scenario(name: &str, flags: &[&str]) -> Output {
 
 #[tier(ci, background, slow)]
 fn scenarios_pass() {
-    for name in scenarios::ALL.iter().map(|(name, _)| *name).collect::<BTreeSet<_>>() {
-        let output = run_scenario(name, &[]);
-        assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
-    }
+    let names = Mutex::new(scenarios::ALL.iter().map(|(name, _)| *name).collect::<BTreeSet<_>>());
+    let next = || names.lock().pop_first();
+    // This test is often the last one that runs, so it must use all cores.
+    thread::scope(|scope| {
+        for _ in 0..cores() {
+            scope.spawn(|| {
+                while let Some(name) = next() {
+                    let output = run_scenario(name, &[]);
+                    assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+                }
+            });
+        }
+    });
 }
 
 /// Tests the scenarios and not the server.

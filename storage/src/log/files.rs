@@ -21,7 +21,7 @@ use crate::vfs::{Open, Vfs, VfsFile};
 const FILL_CHUNK_BYTES: usize = 1 << 20;
 
 /// Extensions of a complete segment file and of one that is still being created.
-const SEGMENT_EXTENSION: &str = "seg";
+pub(super) const SEGMENT_EXTENSION: &str = "seg";
 const TEMP_EXTENSION: &str = "new";
 
 /// Returns whether `name` is a file name that the log uses in its directory.

@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::log::files::SEGMENT_EXTENSION;
+use crate::log::sector::SECTOR;
 use crate::log::state::Phase;
+use crate::vfs::{Vfs, read_head};
 
 const GROUPS: u64 = 4;
 
@@ -242,6 +245,38 @@ fn torn_tails_lose_no_acknowledged_data() {
     for seed in 1_000..1_040 {
         run_scenario(seed, 30 + Rng(seed).below(500), Fault::PowerCut, 40);
     }
+}
+
+/// If the file came back after a second power loss, it and its replacement would both claim the same segment.
+#[test]
+fn a_segment_whose_first_batch_is_torn_stays_discarded() {
+    let first_sectors = |vfs: &ModelVfs| -> BTreeMap<String, Vec<u8>> {
+        let segments = vfs.list(&dir()).unwrap().into_iter().filter(|name| name.ends_with(SEGMENT_EXTENSION));
+        let read = |name: String| (name.clone(), read_head(vfs, &dir().join(name), SECTOR).unwrap());
+        segments.map(read).filter(|(_, sector)| sector.iter().any(|byte| *byte != 0)).collect()
+    };
+    run(async {
+        let mut discarded = 0;
+        for seed in 0..600 {
+            let (vfs, sessions) = (ModelVfs::new(seed), Sessions::default());
+            let log = open(&vfs, SMALL, &sessions).await.unwrap();
+            done(|done| log.append(1, entries(1, 1..2, 40_000), done)).await.unwrap();
+            // This entry begins the next segment.
+            vfs.cut_power_after(seed % 10);
+            drop(done(|done| log.append(1, entries(1, 2..3, 40_000), done)).await);
+            vfs.crash();
+            let found = first_sectors(&vfs);
+            drop(open(&vfs, SMALL, &sessions).await.unwrap());
+            let recovered = first_sectors(&vfs);
+            vfs.crash();
+            let after = first_sectors(&vfs);
+            for name in found.keys().filter(|name| !recovered.contains_key(*name)) {
+                assert!(!after.contains_key(name), "seed {seed}: {name} is back");
+                discarded += 1;
+            }
+        }
+        assert!(discarded >= 10, "only {discarded} segments were torn");
+    });
 }
 
 /// After each crash the same batch number is written again, over the remains of the previous torn attempt.

@@ -100,7 +100,8 @@ pub(super) async fn flush(log: &Log) -> Result<(), LogError> {
 /// A simple reference model of a log's contents.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Reference {
-    pub(super) groups: BTreeMap<u64, ReferenceGroup>,
+    /// Shared between copies, because the crash tests keep a copy after every call.
+    pub(super) groups: BTreeMap<u64, Arc<ReferenceGroup>>,
 }
 
 #[derive(Clone, Default, PartialEq)]
@@ -125,7 +126,7 @@ impl ReferenceGroup {
 
 impl Reference {
     pub(super) fn group(&mut self, group: u64) -> &mut ReferenceGroup {
-        self.groups.entry(group).or_default()
+        Arc::make_mut(self.groups.entry(group).or_default())
     }
 
     pub(super) fn append(&mut self, group: u64, entries: &[LogEntry]) {
@@ -172,7 +173,7 @@ pub(super) fn read_all(log: &Log) -> Result<Reference, LogError> {
             next = last.id.index + 1;
             entries.extend(page.into_iter().map(|entry| (entry.id.index, entry)));
         }
-        contents.groups.insert(group, ReferenceGroup { log: state, entries });
+        contents.groups.insert(group, Arc::new(ReferenceGroup { log: state, entries }));
     }
     Ok(contents)
 }
