@@ -266,10 +266,34 @@ def test_a_plan_that_cannot_list_its_runs_is_bounded_by_their_count_and_start(sh
     preview = shop.preview("")
     plan = preview["plan"]
     assert (preview["count"], preview["isEverything"], plan["countMax"], "runs" in plan) == ("270", True, "270", False)
+    # As in a plan for more runs than it can have fingerprints.
+    del plan["fingerprints"]
     shop.start("new")
     shop.run_job(plan | {"query": "WorkflowId = 'new'"}, **TERMINATE)
     shop.run_job(plan | {"countMax": 3}, **TERMINATE)
     assert count(shop.cluster, shop.name, "ExecutionStatus = 'Terminated'") == 3
+
+    # The runs that continue a selected workflow do not use up the count.
+    plan = shop.preview("ExecutionStatus != 'Terminated'", "DELETE_WORKFLOW")["plan"]
+    del plan["fingerprints"]
+    for _ in range(5):
+        shop.complete_task(continue_as("Order"))
+    shop.run_job(plan, deletionOperation={})
+    assert count(shop.cluster, shop.name, "ExecutionStatus != 'Terminated'") == 0
+
+
+def test_a_job_on_everything_spares_a_workflow_that_is_reopened_after_its_preview(shop):
+    shop.start("old")
+    shop.complete_task()
+    shop.terminate("old")
+    start_orders(shop.client, shop.name, "x" * 990, 270)
+    plan, resets = shop.preview("")["plan"], shop.preview("ExecutionStatus = 'Terminated'", "RESET_WORKFLOW")["plan"]
+    reset = {"workflowExecution": {"workflowId": "old"}, "workflowTaskFinishEventId": 4, "requestId": unique("r")}
+    run_id = shop.rpc("ResetWorkflowExecution", reason="a recovery", **reset)["runId"]
+    shop.run_job(plan, **TERMINATE)
+    shop.run_job(resets, resetOperation={"options": {"firstWorkflowTask": {}}})
+    [open_run] = shop.rpc("ListWorkflowExecutions", query="ExecutionStatus = 'Running'")["executions"]
+    assert open_run["execution"]["runId"] == run_id
 
 
 def test_a_query_with_only_an_order_is_blank(shop):

@@ -249,6 +249,7 @@ def test_a_restored_cluster_asks_about_expired_runs_and_continues_the_backups(no
     with restored:
         refusal = restored.cli("cluster", "resume", succeeds=False)
         assert all(part in refusal for part in ('"default": 2', "order-1", "--delete-expired")), refusal
+        assert "--delete-expired" in restored.cli("cluster", "resume", "--force", succeeds=False)
         restored.cli("retention", "unset", "terminated")
         # Without the key, the backups would no longer be encrypted.
         assert restored.json("cluster", "resume")["backups_continue_to"] is None

@@ -2,6 +2,7 @@
 
 import json
 import re
+from functools import partial
 
 import grpc
 import pytest
@@ -54,6 +55,23 @@ def test_a_staged_reset_needs_room_for_its_whole_run(server, events):
         assert needed_bytes(message) >= 1_000_000, "it is refused before the staging begins"
         assert namespace.usage().stored_bytes == used
         Workflow(namespace).start()
+
+
+def test_large_changes_by_a_client_stop_at_the_quota(server):
+    namespace = server.namespace()
+    run = Workflow(namespace).start()
+
+    def schedule(**fields):
+        return {"schedule_id": ITEM, "schedule": {"action": {"start_workflow": start_of(ITEM) | fields}, "spec": {}}}
+
+    namespace.CreateSchedule(request_id="create", **schedule())
+    cancel = partial(namespace.RequestCancelWorkflowExecution, workflow_execution=run.execution)
+    with server.setting(STORED_BYTES, {namespace: 150_000}):
+        assert needed_bytes(refusal(namespace.UpdateSchedule, StatusCode.RESOURCE_EXHAUSTED, **schedule(input=LARGE)))
+        assert needed_bytes(refusal(cancel, StatusCode.RESOURCE_EXHAUSTED, reason="x" * 200_000))
+    with server.setting(STORED_BYTES, {namespace: 1}):
+        namespace.UpdateSchedule(**schedule())
+        cancel(reason="short")
 
 
 def test_a_staged_restore_needs_room_for_its_whole_run(server, tmp_path):

@@ -52,7 +52,7 @@ impl Cluster {
     /// Ends the hold of a restored cluster, without waiting for its source to be silent.
     pub async fn resume(&self) {
         until("the cluster to resume", RECOVERY_TIMEOUT, || async {
-            let output = self.cli(1, &["resume", "--force"]);
+            let output = self.cli(1, &["resume", "--force", "--delete-expired"]);
             if output.status.success() { Ok(()) } else { Err(output) }
         })
         .await;

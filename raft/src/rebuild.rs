@@ -275,7 +275,8 @@ impl Rebuild {
             batch.delete_range(&slots(&ancestor));
             batch.delete_range(&keys::group_rows(group));
             let batch = batch.finish().map_err(|error| Error::Rejected(error.to_string()))?;
-            inner.env.state.write(&[batch]).and_then(|()| inner.env.state.flush()).map_err(Error::storage)?;
+            // The child's installation makes this durable. Until then, a crash only brings the ancestor back.
+            inner.env.state.write(&[batch]).map_err(Error::storage)?;
             inner.snapshots.forget(group);
             installed.remove(&group);
             Ok::<_, Error>(())

@@ -1,6 +1,5 @@
 //! Shows what a command is about to delete, and asks before it does.
 
-use std::fmt::Display;
 use std::io::{self, IsTerminal};
 
 use anyhow::ensure;
@@ -41,13 +40,15 @@ impl Confirmation {
     }
 }
 
-/// Returns text such as `12 runs, such as "a", "b"`.
-pub(crate) fn runs_text<'a>(count: impl Display, ids: impl IntoIterator<Item = &'a String>) -> String {
+/// Returns text such as `12 runs, such as "a", "b"`. If `is_lower_bound`, there may be more than `count`.
+pub(crate) fn runs_text<'a>(count: u64, is_lower_bound: bool, ids: impl IntoIterator<Item = &'a String>) -> String {
     let sample: Vec<_> = ids.into_iter().take(SAMPLE_IDS).map(|id| format!("{id:?}")).collect();
-    match sample.as_slice() {
-        [] => "no runs".into(),
-        [only] => format!("1 run, {only}"),
-        _ => format!("{count} runs, such as {}", sample.join(", ")),
+    let sample = sample.join(", ");
+    match (count, is_lower_bound) {
+        (_, true) => format!("too many runs to count (at least {count}), such as {sample}"),
+        (0, false) => "no runs".into(),
+        (1, false) => format!("1 run, {sample}"),
+        (_, false) => format!("{count} runs, such as {sample}"),
     }
 }
 
@@ -60,7 +61,23 @@ pub(crate) async fn runs_of_namespace(target: &Target, namespace: &str) -> anyho
     let request = PreviewBatchRequest { namespace: namespace.to_owned(), operation, ..Default::default() };
     let preview = target.connect(REQUEST_TIMEOUT).await?.preview_batch(with_deadline(request, REQUEST_TIMEOUT)).await;
     Ok(match preview.map(tonic::Response::into_inner) {
-        Ok(PreviewBatchResponse { count, sample, .. }) => runs_text(count, sample.iter().map(|run| &run.business_id)),
+        Ok(PreviewBatchResponse { count, is_lower_bound, sample, .. }) => {
+            runs_text(count.unsigned_abs(), is_lower_bound, sample.iter().map(|run| &run.business_id))
+        }
         Err(status) => format!("an unknown number of runs ({})", rpc_error(status)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unfinished_count_is_not_shown_as_exact() {
+        let sample = ["a".to_owned()];
+        assert_eq!(runs_text(1, true, &sample), r#"too many runs to count (at least 1), such as "a""#);
+        assert_eq!(runs_text(7, false, &sample), r#"7 runs, such as "a""#);
+        assert_eq!(runs_text(1, false, &sample), r#"1 run, "a""#);
+        assert_eq!(runs_text(0, false, []), "no runs");
+    }
 }

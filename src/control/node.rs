@@ -247,6 +247,7 @@ impl ClusterControl {
             is_under_memory_pressure: memory.as_ref().is_some_and(|memory| memory.is_under_pressure()),
             clock_offset_us: clocks.median_offset().map(|ahead| ahead / -1_000),
             client_certificate_warnings: tls.as_ref().map(ServerTls::client_warnings).unwrap_or_default(),
+            audit_failure: self.health.audit_failure(),
             certificate: tls.as_ref().and_then(ServerTls::served_certificate),
             unreachable_peers: members().filter(|node| self.router.peers().cannot_dial(*node)).collect(),
             last_seen_ms: members().filter_map(last_seen_ms).collect(),

@@ -193,7 +193,7 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::NexusCallResult(input) => nexus::call_result(draft, input),
         Kind::CompleteNexusOperation(input) => nexus::complete(draft, input),
         Kind::OutboxReply(input) => outbox::apply_reply(draft, input),
-        Kind::DeliveryBlocked(input) => stuck::messages::blocked(draft, input),
+        Kind::DeliveryBlocked(input) => outbox::apply_blocked(draft, input),
         Kind::DropReceipt(input) => outbox::drop_receipt(draft, input),
 
         Kind::HistoryHead(input) => history_head::history_head(draft, input),

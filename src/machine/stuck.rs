@@ -135,6 +135,7 @@ pub(crate) fn of_schedule(head: &ScheduleHead) -> Vec<String> {
     let reasons = [
         rejection.map(|message| format!("ScheduleStartsFailing:{message}")),
         (head.failed_runs >= FAILURES_MIN).then(|| "ScheduleRunsFailing".into()),
+        (head.replaced_runs >= FAILURES_MIN).then(|| "ScheduleRunsReplaced".into()),
         (head.skipped_actions >= FAILURES_MIN && blocked_by.is_none()).then(|| "ScheduleSkipping".into()),
         (head.is_backed_up && blocked_by.is_none()).then(|| "ScheduleBackedUp".into()),
         head.has_invalid_spec.then(|| "ScheduleInvalid".into()),

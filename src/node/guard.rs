@@ -7,6 +7,7 @@ use bristlecone_api::auth::{
     AuditLog, AuthError, AuthOptions, BuiltinClaimMapper, ClaimMapper, ClaimMapperWrapper, Claims, Credentials,
     DefaultAuthorizer, Guard,
 };
+use bristlecone_base::node_health::Health;
 use bristlecone_storage::runtime::{Clock, Tasks};
 use futures::future::BoxFuture;
 
@@ -39,6 +40,7 @@ pub(super) fn new_guard(
     config: &NodeConfig,
     mapper: Option<Arc<dyn ClaimMapper>>,
     clock: Arc<dyn Clock>,
+    health: &Arc<Health>,
     tasks: &Tasks,
 ) -> anyhow::Result<Arc<Guard>> {
     let options = &config.auth;
@@ -48,7 +50,7 @@ pub(super) fn new_guard(
     let audit = options.is_audited().then(|| AuditLog::open(destination.as_ref(), clock).map(Arc::new)).transpose()?;
     if let Some(audit) = &audit {
         audit.set_node(&config.node_name);
-        tasks.spawn(Arc::clone(audit).run_upkeep());
+        tasks.spawn(Arc::clone(audit).run_upkeep(Arc::clone(health)));
     }
     let mapper = mapper.map(|inner| match options.claim_mapper_wrapper.clone() {
         Some(wrapper) => Arc::new(Wrapped { wrapper, inner }),

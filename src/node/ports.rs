@@ -76,7 +76,8 @@ impl Ports {
         let tls = ServerTls::load(config.tls.as_ref(), tasks).await?;
         let builtin_mapper = start_builtin_mapper(&config.auth, Arc::new(SystemClock), tasks).await?;
         let mapper = builtin_mapper.clone().map(|mapper| mapper as Arc<dyn ClaimMapper>);
-        let guard = new_guard(config, mapper.or(config.auth.claim_mapper.clone()), Arc::new(SystemClock), tasks)?;
+        let mapper = mapper.or(config.auth.claim_mapper.clone());
+        let guard = new_guard(config, mapper, Arc::new(SystemClock), &health, tasks)?;
         let metrics_guard = if config.metrics_insecure { Arc::default() } else { Arc::clone(&guard) };
         let metrics_tls = tls.clone().filter(|_| !config.metrics_insecure);
         // Bind the metrics port first, so that a client that reaches the API also reaches the metrics.

@@ -113,7 +113,9 @@ async fn restore_machine(
 /// Ends the hold of a cluster, and waits until every node knows.
 pub async fn resume(world: &World) -> anyhow::Result<()> {
     for node in world.nodes() {
-        admin(world, &node).resume_cluster(ResumeClusterRequest { force: true, ..Default::default() }).await?;
+        admin(world, &node)
+            .resume_cluster(ResumeClusterRequest { force: true, delete_expired: true, ..Default::default() })
+            .await?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_api::grpc::ApiService;
-use bristlecone_base::config::{DeploymentSettings, GraceSettings, Settings};
+use bristlecone_base::config::{DeploymentSettings, GraceSettings, QuotaSettings, Settings};
 use bristlecone_machine::context::CallbackAddress;
 use bristlecone_node::{Ending, Env, Internals, NodeConfig, Restart, Role, Tuning};
 use bristlecone_objects::Stores;
@@ -423,6 +423,7 @@ impl SimNode {
             DeploymentSettings { drainage_grace_ms: 6_000, drainage_refresh_ms: 2_000, ..usual.settings.deployments };
         let retention_ms = crate::invariants::retention::GRACE.as_secs().cast_signed() * 1_000;
         let grace = GraceSettings { retention_ms, ..usual.settings.grace };
+        let quotas = QuotaSettings { open_runs_max: options.open_runs_max, ..usual.settings.quotas };
         let mut repair = usual.settings.repair.clone();
         // Any repair of a sound node is a violation, so this looks for false alarms. With a planted bug, a repair would
         // end the run before the invariant that is meant to find the bug.
@@ -436,7 +437,7 @@ impl SimNode {
             locality: super::zones::locality(options.topology, self),
             role: self.role.lock().clone().unwrap_or(role),
             replace_after: Some(Duration::from_secs(3)),
-            settings: Settings { core: limits, deployments, repair, outbound, grace, ..usual.settings.clone() },
+            settings: Settings { core: limits, deployments, repair, outbound, grace, quotas, ..usual.settings.clone() },
             shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),
             feature_level_max: self.installed_level.load(Ordering::Relaxed),
             memory,

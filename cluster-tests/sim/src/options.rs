@@ -186,6 +186,8 @@ pub struct Options {
     pub tiny_runs: bool,
     /// Whether the start of every workflow task is stored before its worker gets it, as in Temporal.
     pub durable_starts: bool,
+    /// The quota of open workflows of each namespace.
+    pub open_runs_max: usize,
     /// Size of a log segment, in KiB.
     pub segment_kib: u64,
     /// Interval between flushes of the state store.
@@ -254,6 +256,7 @@ impl Options {
             small_caches: seed % 4 == 3,
             tiny_runs: false,
             durable_starts: false,
+            open_runs_max: usize::MAX,
             segment_kib: if rng.per_mille(500) { 256 } else { 1024 },
             flush_interval: Duration::from_millis(rng.between(500..=15_000)),
             flush_log_kib: rng.between(16..=256),

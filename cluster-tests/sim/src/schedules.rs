@@ -313,7 +313,8 @@ impl Client {
     }
 }
 
-fn schedule(id: &str, every_s: i64, policy: Policy, input: &str) -> Schedule {
+/// Builds a schedule that starts a workflow with this script every `every_s` seconds.
+pub fn schedule(id: &str, every_s: i64, policy: Policy, input: &str) -> Schedule {
     let interval = Some(prost_types::Duration { seconds: every_s, nanos: 0 });
     let workflow = NewWorkflowExecutionInfo {
         workflow_id: id.to_string(),

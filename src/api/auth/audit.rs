@@ -226,15 +226,7 @@ impl AuditLog {
         }
         let call = self.next_calls(1);
         let records = self.describe_whole(&Event { call, ..event });
-        let write = async {
-            // Half of the queue is left for the outcomes.
-            while self.file.is_none() && stdio::is_stderr_half_full() {
-                sleep(STDERR_POLL_INTERVAL).await;
-            }
-            self.write_synced(&records, tenant.is_none()).await
-        };
-        let written = timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(|_| Err("it is too slow".to_owned()));
-        written.map(|()| call).map_err(|reason| {
+        self.write_synced(&records, tenant.is_none()).await.map(|()| call).map_err(|reason| {
             metrics::counter!("audit_calls_refused", "reason" => "write_failed").increment(1);
             reply::plain(code::UNAVAILABLE, format!("this node cannot write its audit log: {reason}"))
         })
@@ -275,10 +267,20 @@ impl AuditLog {
         }
     }
 
+    /// Writes the records that precede an effect, within [`WRITE_TIMEOUT`].
     async fn write_synced(&self, records: &[Record], may_use_reserve: bool) -> Result<(), String> {
-        if let Some(file) = &self.file {
-            file.append_synced(records, may_use_reserve).await?;
-        }
+        let write = async {
+            if let Some(file) = &self.file {
+                return file.append_synced(records, may_use_reserve).await;
+            }
+            // Half of the queue is left for the outcomes.
+            while stdio::is_stderr_half_full() {
+                sleep(STDERR_POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        let written = timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(|_| Err("it is too slow".to_owned()));
+        written.inspect_err(|reason| self.set_failing(reason))?;
         records.iter().filter(|_| self.is_logged).for_each(|record| record.log(Lane::Calls));
         Ok(())
     }

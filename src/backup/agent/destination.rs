@@ -29,12 +29,12 @@ const UNENCRYPTED: &str = "backups are not encrypted, and they contain all paylo
 /// The longest wait for each check of the current destination, when only its schedule changes.
 const RESCHEDULE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a destination is checked for.
+/// The intended use of a destination, which decides the checks that it must pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// A single backup.
     Run,
-    /// A schedule. The current destination is accepted even if it fails, because pruning may be the remedy.
+    /// A schedule. The current destination may fail its check: if it is full, a shorter `--keep` frees space.
     Schedule {
         /// The nodes need permission to delete.
         prunes: bool,

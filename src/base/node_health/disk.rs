@@ -3,7 +3,8 @@
 //! # Contract
 //! A node keeps a *reserve* of 5 % or 1 GiB, whichever is less, beyond the space that its flushes and compactions need.
 //! Work stops in stages as the [`Room`] shrinks. If something else fills the disk, the node frees most of a ballast
-//! file, and the rest if a start needs it.
+//! file, and the rest if a start needs it. The ballast grows with the store, so that freeing it leaves room for the
+//! flush and the compaction without which deletions free nothing.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,8 +19,9 @@ use super::growth::Growth;
 
 const FREE_BYTES_MIN: u64 = 1 << 30;
 const MIB: u64 = 1 << 20;
-/// The ballast takes a sixteenth of the disk, in whole MiB up to this size.
-const BALLAST_BYTES_MAX: u64 = 64 * MIB;
+/// The ballast grows in steps of this size. It takes at most a sixteenth of the disk, in whole MiB.
+const BALLAST_STEP_BYTES: u64 = 64 * MIB;
+const BALLAST_BYTES_MAX: u64 = 4 << 30;
 /// The part of the ballast that is kept for a restart.
 const BALLAST_BYTES_KEPT: u64 = 4 * MIB;
 
@@ -82,7 +84,7 @@ impl Disk {
         let Some((dir, space)) = self.measure() else { return true };
         // The ballast's last part goes only if this start needs it, because the next one may.
         let is_short = |bytes| self.measure().is_some_and(|(_, space)| space.free < bytes);
-        if is_short(ballast_bytes(space)) && self.ballast(dir).is_some_and(|held| held > BALLAST_BYTES_KEPT) {
+        if is_short(ballast_bytes(space, 0)) && self.ballast(dir).is_some_and(|held| held > BALLAST_BYTES_KEPT) {
             drop(self.shrink_ballast(dir));
         }
         if is_short(BALLAST_BYTES_KEPT) && self.ballast(dir).is_some_and(|held| held > 0) {
@@ -97,7 +99,8 @@ impl Disk {
     pub fn check(&self, usage: Usage, shedding: bool) -> Option<String> {
         self.last.lock().used = usage.disk;
         let (dir, space) = self.measure()?;
-        let working = self.adjust_ballast(dir, space) + usage.unflushed + usage.compaction;
+        let store_needs = usage.unflushed + usage.compaction;
+        let working = self.adjust_ballast(dir, space, store_needs) + store_needs;
         let available = space.free.saturating_sub(working);
         *self.last.lock() = Measurement { used: usage.disk, space, working, available };
         self.growth.lock().record(available.saturating_sub(free_min(space)));
@@ -147,10 +150,14 @@ impl Disk {
         Some((dir, self.vfs.space(dir).ok()?))
     }
 
-    /// Shrinks or restores the ballast. Returns how many of the bytes that were free in `space` belong to it.
-    fn adjust_ballast(&self, dir: &Path, space: Space) -> u64 {
+    /// Shrinks, restores or grows the ballast, for a store whose flushes and compactions need `store_needs` bytes.
+    /// Returns how many of the bytes that were free in `space` belong to it.
+    fn adjust_ballast(&self, dir: &Path, space: Space, store_needs: u64) -> u64 {
         let Some(held) = self.ballast(dir) else { return 0 };
-        let (path, whole) = (dir.join("ballast"), ballast_bytes(space));
+        let (least, grown) = (ballast_bytes(space, 0), ballast_bytes(space, store_needs));
+        // Growing must not stop any work.
+        let may_grow = space.free > Room::AMPLE.free_bytes(space.total, store_needs + grown);
+        let (path, whole) = (dir.join("ballast"), if may_grow { grown } else { least });
         let resized: io::Result<()> = if held > BALLAST_BYTES_KEPT && space.free < free_min(space) / 4 {
             self.shrink_ballast(dir)
         } else if held < whole && space.free > free_min(space) + whole {
@@ -186,6 +193,35 @@ pub fn free_min(space: Space) -> u64 {
     (space.total / 20).min(FREE_BYTES_MIN)
 }
 
-fn ballast_bytes(space: Space) -> u64 {
-    (space.total / 16 / MIB * MIB).min(BALLAST_BYTES_MAX)
+fn ballast_bytes(space: Space, store_needs: u64) -> u64 {
+    let wanted = (store_needs + BALLAST_BYTES_KEPT).next_multiple_of(BALLAST_STEP_BYTES);
+    (space.total / 16 / MIB * MIB).min(wanted).min(BALLAST_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_storage::vfs::ModelVfs;
+
+    use super::*;
+
+    #[test]
+    fn the_ballast_makes_room_for_a_flush_and_a_compaction() {
+        let (vfs, dir) = (ModelVfs::volatile(), Path::new("/data"));
+        vfs.set_capacity(4 << 30);
+        vfs.create_dir_all(dir).unwrap();
+        let disk = Disk::new(Arc::new(vfs.clone()), Some(dir));
+        let usage = Usage { unflushed: 40 * MIB, compaction: 60 * MIB, ..Usage::default() };
+        disk.check(Usage::default(), false);
+        assert_eq!(disk.ballast(dir), Some(BALLAST_STEP_BYTES));
+
+        vfs.fill(Some(Room::AMPLE.free_bytes(4 << 30, usage.unflushed + usage.compaction)));
+        disk.check(usage, false);
+        assert_eq!((disk.ballast(dir), disk.room()), (Some(BALLAST_STEP_BYTES), Room::AMPLE), "growth stops no work");
+
+        vfs.fill(None);
+        disk.check(usage, false);
+        vfs.fill(Some(0));
+        assert!(disk.check(usage, false).is_some());
+        assert!(vfs.space(dir).unwrap().free > usage.unflushed + usage.compaction);
+    }
 }

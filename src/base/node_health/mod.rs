@@ -46,6 +46,7 @@ pub struct Health {
     reconnect_request: watch::Sender<Option<Instant>>,
     retire: Notify,
     file_problems: Mutex<FileProblems>,
+    audit_failure: Mutex<Option<String>>,
 }
 
 impl Default for Health {
@@ -65,6 +66,7 @@ impl Default for Health {
             reconnect_request: watch::Sender::new(None),
             retire: Notify::new(),
             file_problems: Mutex::default(),
+            audit_failure: Mutex::default(),
         }
     }
 }
@@ -188,6 +190,16 @@ impl Health {
     /// Returns the result of the latest check of the node's files.
     pub fn file_problems(&self) -> FileProblems {
         self.file_problems.lock().clone()
+    }
+
+    /// Sets why the audit log cannot be written. `None` means that it can.
+    pub fn set_audit_failure(&self, reason: Option<String>) {
+        *self.audit_failure.lock() = reason;
+    }
+
+    /// Returns why the audit log cannot be written, or `None` if it can.
+    pub fn audit_failure(&self) -> Option<String> {
+        self.audit_failure.lock().clone()
     }
 
     /// Sets why the disk counts as full. An empty reason means that it has room again.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::ResumeClusterRequest;
@@ -23,7 +23,7 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Resume even if another cluster may run the same workflows. This implies --delete-expired.
+    /// Resume even if another cluster may run the same workflows.
     #[arg(long)]
     force: bool,
     /// Resume from an old restore point or a long hold, although that deletes the runs that are past their retention.
@@ -42,9 +42,7 @@ pub(super) async fn run(Args { force, delete_expired, allow_outbound, target }: 
     let restore = client::status(&mut admin).await?.cluster.and_then(|cluster| cluster.restore);
     let takes_over = restore.filter(|restore| restore.resumed.is_none() && !restore.is_clone);
     if let Some(restore) = takes_over.as_ref().filter(|_| !force) {
-        let checked = check_source_nodes(&target, restore).await;
-        checked
-            .map_err(|error| anyhow!("{error:#}. With --force, runs that are past their retention are deleted too"))?;
+        check_source_nodes(&target, restore).await?;
     }
     let request = with_deadline(ResumeClusterRequest { force, allow_outbound, delete_expired }, RESUME_TIMEOUT);
     let response = admin.resume_cluster(request).await.map_err(rpc_error)?.into_inner();

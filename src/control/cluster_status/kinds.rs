@@ -135,6 +135,9 @@ kinds! {
         "Enlarge the node's disk, join a node, or shorten the retention of namespaces, before the disk is full.";
     MEMORY_PRESSURE: "memory-pressure", Warning, None,
         "Give the node more memory and raise its --memory-limit, or add nodes. See docs/reference/memory.md.";
+    AUDIT_LOG: "audit-log-failing", Warning, None,
+        "Free or repair the disk of the audit log. Until then, the node's shards terminate and delete nothing. To \
+         move them, drain the node by a command to another node.";
     CLOCK_SKEW: "clock-skew", Warning, None,
         "Synchronize the node's clock, for example with NTP. It leads no groups until then.";
     CERTIFICATE: "certificate", Warning, None,

@@ -126,6 +126,10 @@ fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
         let summary = format!("{label} uses {used} of {limit} MiB of memory, and rejects large requests");
         found.push(kinds::MEMORY_PRESSURE.found(summary));
     }
+    if let Some(reason) = &node.audit_failure {
+        let summary = format!("{label} cannot write its audit log, so it refuses audited work: {reason}");
+        found.push(kinds::AUDIT_LOG.found(summary));
+    }
     let offset_us = node.clock_offset_us.unwrap_or(0);
     if offset_us.unsigned_abs() > CLOCK_SKEW_NANOS_MAX.unsigned_abs() / 1_000 {
         let (ms, direction) = (offset_us.unsigned_abs() / 1_000, if offset_us > 0 { "ahead of" } else { "behind" });

@@ -23,12 +23,14 @@ pub struct Listing {
     queues: BTreeMap<(String, i32), ListedQueue>,
     /// The last queue of the page, once it is known that others follow.
     last: Option<(String, i32)>,
+    /// See `QueuePage::lacks_attempts`.
+    lacks_attempts: bool,
 }
 
 impl Listing {
     /// Creates an empty page.
     pub fn new(selection: QueueSelection) -> Self {
-        Self { selection, queues: BTreeMap::new(), last: None }
+        Self { selection, queues: BTreeMap::new(), last: None, lacks_attempts: false }
     }
 
     /// Returns whether a queue belongs to the page, as far as is known yet.
@@ -70,8 +72,14 @@ impl Listing {
         self.add(key, version, &QueueLoad { backlog_count: count, oldest_task_time, ..QueueLoad::default() });
     }
 
+    /// Records that a worker of `version`, which sends no heartbeats, has a long attempt of the queue.
+    pub fn add_silent_attempt(&mut self, key: &QueueKey, version: &str) {
+        self.add(key, version, &QueueLoad { has_silent_attempts: true, ..QueueLoad::default() });
+    }
+
     /// Adds the page of another source, which must be for the same selection.
     pub fn merge(&mut self, page: QueuePage) {
+        self.lacks_attempts |= page.lacks_attempts;
         if let Some(last) = page.queues.last().filter(|last| page.has_more && !self.ends_before(&last.name, last.kind))
         {
             let last = (last.name.clone(), last.kind);
@@ -95,7 +103,7 @@ impl Listing {
         let fitting = rows_in_page(&queues, Message::encoded_len);
         let has_more = self.last.is_some() || fitting < queues.len();
         queues.truncate(fitting);
-        QueuePage { queues, has_more, slots: None }
+        QueuePage { queues, has_more, slots: None, lacks_attempts: self.lacks_attempts }
     }
 
     /// Adds what one source knows about a version. Sources have different tasks, but a queue's former broker may still
@@ -115,6 +123,7 @@ pub fn sum_of_loads<'a>(loads: impl IntoIterator<Item = &'a QueueLoad>) -> Queue
         oldest_task_time: both(sum.oldest_task_time, load.oldest_task_time).min_by_key(nanos),
         pollers: sum.pollers.saturating_add(load.pollers),
         last_poll_time: both(sum.last_poll_time, load.last_poll_time).max_by_key(nanos),
+        has_silent_attempts: sum.has_silent_attempts || load.has_silent_attempts,
     })
 }
 

@@ -59,6 +59,7 @@ pub use listing::{Listing, sum_of_loads};
 pub use local_shards::LocalShards;
 pub use nexus::{NexusTask, PendingNexusTask};
 pub use polls::{Delivered, Parked};
+pub(crate) use workers::PRESENCE_TIME;
 pub use workers::WorkerRegistry;
 
 use bristlecone_base::in_flight::{InFlight, Operation};
@@ -476,19 +477,20 @@ impl Queues {
         RwLockWriteGuard::downgrade(brokers)
     }
 
+    /// Locks the brokers with room for a poll. Returns `None` if the poll's worker has shut down, because it would be
+    /// listed as a poller again. `forget_poller` needs the write lock, so it cannot run while the result is held.
+    fn brokers_for_poll(&self, register: &PollRegister, now: Instant) -> Option<RwLockReadGuard<'_, broker::Brokers>> {
+        let brokers = self.brokers_with_room(
+            |brokers| brokers.has_room_for_poll(register),
+            |brokers| brokers.make_room_for_poll(register, now),
+        );
+        let (queue, poll) = register.queue.as_ref().zip(register.poll.as_ref())?;
+        (!self.inner.polls.is_gone(queue, &poll.worker_instance_key)).then_some(brokers)
+    }
+
     fn handle_registration(&self, register: PollRegister) {
         let now = Instant::now();
-        let brokers = self.brokers_with_room(
-            |brokers| brokers.has_room_for_poll(&register),
-            |brokers| brokers.make_room_for_poll(&register, now),
-        );
-        // Ignore a registration that arrives after its worker's shutdown, or the worker would be listed as a poller
-        // again. `forget_poller` needs the write lock, so it cannot run between this check and the registration.
-        if let (Some(queue), Some(poll)) = (&register.queue, &register.poll)
-            && self.inner.polls.is_gone(queue, &poll.worker_instance_key)
-        {
-            return;
-        }
+        let Some(brokers) = self.brokers_for_poll(&register, now) else { return };
         let matches = brokers.add_poll(register, now, self.inner.clock.wall());
         drop(brokers);
         self.claim_all(matches);
@@ -496,12 +498,8 @@ impl Queues {
 
     fn handle_announcement(&self, register: &PollRegister) {
         let now = Instant::now();
-        let brokers = self.brokers_with_room(
-            |brokers| brokers.has_room_for_poll(register),
-            |brokers| brokers.make_room_for_poll(register, now),
-        );
-        if let (Some(queue), Some(poll)) = (&register.queue, &register.poll)
-            && !self.inner.polls.is_gone(queue, &poll.worker_instance_key)
+        if let (Some(brokers), Some(queue), Some(poll)) =
+            (self.brokers_for_poll(register, now), &register.queue, &register.poll)
         {
             brokers.announce_poll(queue, poll, now, self.inner.clock.wall());
         }

@@ -21,7 +21,7 @@ use super::Queues;
 use crate::metadata::Meta;
 
 /// A worker counts as present for this long after a poll. A running worker polls or sends a heartbeat every minute.
-pub(super) const PRESENCE_TIME: Duration = Duration::from_secs(90);
+pub(crate) const PRESENCE_TIME: Duration = Duration::from_secs(90);
 /// Maximum memory for one heartbeat, in bytes. A heartbeat from an SDK takes a few thousand bytes.
 const HEARTBEAT_BYTES_MAX: usize = 256 << 10;
 /// Minimum interval between sweeps for expired heartbeats.

@@ -4,8 +4,9 @@
 //! A page has every selected queue that has a waiting task or a recent poller, or else the call fails. Tasks are
 //! counted by the shards that own them, which are asked until each slot is covered once. Brokers contribute only the
 //! pollers, because they forget queues when they move or run out of room. Nexus tasks come from the nodes on which they
-//! wait. A worker without a free slot does not poll, so it is known only from its heartbeats.
-//! A queue is reported to have no worker only if no recent poll or heartbeat can have been lost.
+//! wait. A worker without a free slot does not poll, so it is known only from its heartbeats. If it sends none, the
+//! shards know that it has a long attempt. A queue is reported to have no worker only if it has no such attempt, and no
+//! recent poll or heartbeat can have been lost.
 //!
 //! A page begins after a name, so its position stays valid across splits and failovers.
 
@@ -78,17 +79,17 @@ impl NamespaceData {
         let parts = divide(&self.router.meta(), slots::ALL);
         fan_out(parts, SHARDS_AT_ONCE, |asked| self.queues_of_shard(asked, &selection, deadline), take).await?;
         self.queues_of_brokers(&selection, deadline).await?.into_iter().for_each(|page| listing.merge(page));
-        let (QueuePage { mut queues, has_more, .. }, now) = (listing.into_page(), self.queues.wall());
+        let (QueuePage { mut queues, has_more, lacks_attempts, .. }, now) = (listing.into_page(), self.queues.wall());
         let mut knows_all_workers = false;
         if queues.iter().flat_map(|queue| queue.versions.values()).any(is_unserved)
             // Without memory for the heartbeats, the list is still right about tasks and polls.
             && let Ok(workers) = self.workers.list(&selection.namespace_id).await
         {
             add_busy_workers(&mut queues, &workers.heartbeats, now);
-            knows_all_workers = !workers.is_incomplete;
+            knows_all_workers = !workers.is_incomplete && !lacks_attempts;
         }
         for queue in &mut queues {
-            summarize(queue, if knows_all_workers { State::NoWorker } else { State::Unknown }, now);
+            summarize(queue, knows_all_workers, now);
         }
         let after =
             |last: &ListedQueue| QueueSelection { after_name: last.name.clone(), after_kind: last.kind, ..selection };
@@ -185,10 +186,17 @@ impl NamespaceData {
             Err(redirect) => return redirect,
         };
         let held = shard.waiting_queues(selection.clone(), ACTOR_TIMEOUT).await;
-        let held = match held.filter(|held| held.slots.start == asked.start && held.slots.end <= asked.end) {
+        let (held, attempts) =
+            held.filter(|(it, _)| it.slots.start == asked.start && it.slots.end <= asked.end).unzip();
+        let mut listing = Listing::new(selection.clone());
+        listing.merge(attempts.unwrap_or(QueuePage { lacks_attempts: true, ..QueuePage::default() }));
+        let respond = move |page, slots: &Range<Slot>| {
+            listing.merge(page);
+            response::Kind::QueuePage(QueuePage { slots: Some(slots::to_message(slots)), ..listing.into_page() })
+        };
+        let held = match held {
             Some(held) if held.is_complete || planted!(QueuesListedFromMemory) => {
-                let slots = Some(slots::to_message(&held.slots));
-                return response::Kind::QueuePage(QueuePage { slots, ..held.page });
+                return respond(held.page, &held.slots);
             }
             held => held,
         };
@@ -198,11 +206,10 @@ impl NamespaceData {
             let view = store.view();
             let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else { return Ok(None) };
             let known = held.filter(|held| held.slots == owned).map(|held| held.page).unwrap_or_default();
-            let slots = Some(slots::to_message(&owned));
-            scan_queues(&*view, owned, &meta, &selection, known).map(|page| Some(QueuePage { slots, ..page }))
+            scan_queues(&*view, owned.clone(), &meta, &selection, known).map(|page| Some((page, owned)))
         });
         match scanned.await {
-            Ok(Some(page)) => response::Kind::QueuePage(page),
+            Ok(Some((page, owned))) => respond(page, &owned),
             Ok(None) => self.router.not_leader(group_id),
             Err(error) => response::Kind::Failed(self.store.read_failed(&error)),
         }
@@ -226,12 +233,17 @@ fn selections_for(namespace_id: &str, probes: &[Probe]) -> Vec<QueueSelection> {
 /// Returns the entries of a queue for [`Filter::with_unserved`].
 fn unserved_versions(queue: &ListedQueue) -> Vec<(String, String)> {
     let value = waiting_value(queue.kind(), &queue.name).filter(|_| queue.state() == State::NoWorker);
-    let versions = queue.versions.iter().filter(|(_, load)| is_unserved(load));
+    let versions = queue.versions.iter().filter(|(_, load)| is_abandoned(load));
     versions.filter_map(|(version, _)| Some((value.clone()?, version.clone()))).collect()
 }
 
 fn is_unserved(load: &QueueLoad) -> bool {
     load.backlog_count > 0 && load.pollers == 0
+}
+
+/// Like [`is_unserved`], and no worker can be busy without a sign of it.
+fn is_abandoned(load: &QueueLoad) -> bool {
+    is_unserved(load) && !load.has_silent_attempts
 }
 
 /// Counts the workers that run tasks of a version as its pollers, if it has no others. `queues` are in a page's order.
@@ -265,11 +277,13 @@ fn add_busy_workers(queues: &mut [ListedQueue], heartbeats: &[WorkerHeartbeat], 
     }
 }
 
-/// Sets the total and the state of a queue from its versions. It gets `unserved` if one of them has no known worker.
-fn summarize(queue: &mut ListedQueue, unserved: State, now: UnixNanos) {
+/// Sets the total and the state of a queue from its versions.
+fn summarize(queue: &mut ListedQueue, knows_all_workers: bool, now: UnixNanos) {
     let total = sum_of_loads(queue.versions.values());
-    queue.set_state(if queue.versions.values().any(is_unserved) {
-        unserved
+    queue.set_state(if knows_all_workers && queue.versions.values().any(is_abandoned) {
+        State::NoWorker
+    } else if queue.versions.values().any(is_unserved) {
+        State::Unknown
     } else if total.oldest_task_time.is_some_and(|oldest| now.saturating_sub(nanos(&oldest)) >= BEHIND) {
         State::Behind
     } else if total.pollers > 0 {

@@ -27,7 +27,7 @@ use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::memory::{Budget, Charge, Tenant, weigh};
 use bristlecone_base::prometheus::Operation;
 use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::{is_newly_blocked, needs_redelivery, reply};
+use bristlecone_machine::{needs_redelivery, reply};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, Send, input};
 use bristlecone_raft::{Epoch, Group, ReadError};
@@ -232,10 +232,10 @@ impl Sender {
     }
 }
 
-/// Sends one message until it gets a reply or becomes blocked, then puts the reply into the sender's mailbox.
+/// Sends one message until it gets a reply, then puts the reply into the sender's mailbox.
 pub async fn deliver(mut from: Sender, token: DeliveryToken, sender: EntityId, sequence: u64, send: Send) {
     let origin = Origin { sender: Some(sender.clone()), sequence, ..Origin::default() };
-    let reports = BlockedReports::new(&sender, &send.run_id, sequence);
+    let reports = BlockedReports::new(&sender, sequence, &send);
     let Some(reply) = attempt(&mut from, &token, &send, origin, reports).await else { return };
     let answer = OutboxReply { sequence, run_id: send.run_id, reply: Some(reply.into()) };
     let mut message = ShardMessage::one_way(sender, input::Kind::OutboxReply(answer));
@@ -289,10 +289,6 @@ async fn attempt(
             reports.failed(rejection, &from.mailbox);
         }
         tokio::time::sleep(RETRY.pause_after(attempts)).await;
-        // This comes after the pause, because the message is resent at once if the sender fails to record it.
-        if matches!(&reply.kind, Some(ReplyKind::Rejected(rejection)) if is_newly_blocked(send, rejection)) {
-            return Some(reply);
-        }
     }
 }
 

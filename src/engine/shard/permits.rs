@@ -11,13 +11,17 @@
 //!
 //! A new leader reads the rows in the background. Until it has them all it accepts no count request, and so no ticket.
 //! It only notes the rows that change, and applies those changes again to the result of the read.
+//!
+//! Permit rows also show that a queue's workers may be busy. A worker without a free slot does not poll, and that of
+//! an older SDK sends no heartbeats either. So a few of its long attempts get a permit, even on a queue without a
+//! limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bristlecone_machine::Row;
 use bristlecone_proto::Message;
-use bristlecone_proto::node::{CountPermits, PermitReport, QueueKey, SpilledFlow, Ticket};
+use bristlecone_proto::node::{CountPermits, PermitReport, QueueKey, QueuePage, QueueSelection, SpilledFlow, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{ConcurrencyLimit, LimitOwner, Permit};
 use bristlecone_storage::planted;
@@ -26,7 +30,7 @@ use bristlecone_storage::state::{Direction, Error, Read};
 
 use super::EntityKey;
 use crate::loader::report_undecodable;
-use crate::matching::{LimitedQueue, counted_as, rank};
+use crate::matching::{LimitedQueue, Listing, counted_as, rank};
 use crate::metadata::concurrency::ConcurrencyLimits;
 
 /// Size of a running attempt without its strings: its tree entry, its entity's key, and the count of its fairness key.
@@ -35,6 +39,9 @@ const PERMIT_BYTES: usize = 512;
 const QUEUE_BYTES: usize = 1_024;
 /// Maximum number of count requests that wait for the rows to be read. Brokers repeat the others.
 const POSTPONED_MAX: usize = 4_096;
+/// How many attempts of a queue and version get a `busy_version`. One would do for a worker that lives: it polls again
+/// when an attempt ends. The others are for attempts that end without that, as by a timeout.
+const SILENT_ATTEMPTS_MAX: u32 = 8;
 
 /// Mirrors the shard's permit rows and owner rows.
 #[derive(Debug, Default)]
@@ -64,6 +71,8 @@ struct Unread {
 struct Queue {
     /// The number of running attempts, by fairness key. No count is 0.
     running: BTreeMap<String, u32>,
+    /// The number of permits, by `busy_version`. No count is 0.
+    silent: BTreeMap<String, u32>,
     owner: Option<LimitOwner>,
     stream: Option<Stream>,
 }
@@ -157,6 +166,24 @@ impl Permits {
             .collect()
     }
 
+    /// Returns whether another attempt of this queue and version should get a `busy_version`.
+    pub fn wants_silent_attempt(&self, id: &LimitedQueue, version: &str) -> bool {
+        self.queues.get(id).and_then(|queue| queue.silent.get(version)).is_none_or(|count| *count < SILENT_ATTEMPTS_MAX)
+    }
+
+    /// Lists the queues that have an attempt with a `busy_version`.
+    pub fn list_silent_attempts(&self, selection: QueueSelection) -> QueuePage {
+        let namespace_id = selection.namespace_id.clone();
+        let mut listing = Listing::new(selection);
+        let from = self.queues.range(LimitedQueue::new(&namespace_id, "")..);
+        for (id, queue) in from.take_while(|(id, _)| id.namespace_id == namespace_id) {
+            for version in queue.silent.keys() {
+                listing.add_silent_attempt(&id.key(), version);
+            }
+        }
+        QueuePage { lacks_attempts: self.is_unread(), ..listing.into_page() }
+    }
+
     /// Returns the queue's owner.
     pub fn owner(&self, queue: &LimitedQueue) -> Option<LimitOwner> {
         self.queues.get(queue)?.owner
@@ -217,8 +244,8 @@ impl Permits {
 
     /// Records that a queue's owner row was deleted.
     pub fn disown(&mut self, id: &LimitedQueue) {
-        if let Some(Queue { running, .. }) = self.queues.remove(id).filter(|queue| !queue.running.is_empty()) {
-            self.queues.insert(id.clone(), Queue { running, ..Queue::default() });
+        if let Some(queue) = self.queues.remove(id).filter(|queue| !queue.running.is_empty()) {
+            self.queues.insert(id.clone(), Queue { owner: None, stream: None, ..queue });
         }
     }
 
@@ -233,7 +260,7 @@ impl Permits {
         };
         let mut reports = Vec::new();
         for id in std::mem::take(&mut self.changed) {
-            let Some(Queue { running, owner: Some(owner), stream }) = self.queues.get_mut(&id) else { continue };
+            let Some(Queue { running, owner: Some(owner), stream, .. }) = self.queues.get_mut(&id) else { continue };
             let mut report = empty(&id, *owner);
             if let Some(stream) = stream {
                 stream.sequence += 1;
@@ -266,9 +293,9 @@ impl Permits {
         let id = LimitedQueue::new(entity.namespace_id(), &permit.task_queue);
         let queue = self.queues.entry(id.clone()).or_default();
         let key = counted_as(permit);
-        let count = queue.running.remove(&key).unwrap_or(0).saturating_add_signed(change);
-        if count > 0 {
-            queue.running.insert(key.clone(), count);
+        add_to_count(&mut queue.running, &key, change);
+        if let Some(version) = &permit.busy_version {
+            add_to_count(&mut queue.silent, version, change);
         }
         if let Some(stream) = &mut queue.stream {
             stream.keys.insert(key);
@@ -303,6 +330,13 @@ pub fn is_asked_to_count(request: &CountPermits, group_id: u64) -> bool {
 /// Returns the key of a queue's owner row, which belongs in the shard's first slot.
 pub fn owner_key(queue: &LimitedQueue) -> Key<'_> {
     Key::LimitOwner { namespace: Id::new(&queue.namespace_id), queue: queue.name.as_str().into() }
+}
+
+fn add_to_count(counts: &mut BTreeMap<String, u32>, key: &str, change: i32) {
+    let count = counts.remove(key).unwrap_or(0).saturating_add_signed(change);
+    if count > 0 {
+        counts.insert(key.to_owned(), count);
+    }
 }
 
 fn permit_bytes(entity: &EntityKey, run_id: &str, permit: &Permit) -> usize {

@@ -14,8 +14,9 @@
 //!
 //! A retryable rejection creates no receipt and is not applied as a reply. The row stays and is delivered again.
 //!
-//! A quota or a quarantine can refuse a start for days. The sender learns of the first such refusal, which makes the
-//! message *blocked*, and may then [`withdraw`] it.
+//! The shard reports a message that it cannot deliver with [`DeliveryBlocked`], and the sending run is then listed as
+//! stuck. A quota or a quarantine can refuse a start for days. Such a start is *blocked*, and its sender may
+//! [`withdraw`] it.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -23,9 +24,11 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use bristlecone_proto::entity::delivery_blocked::Obstacle;
 use bristlecone_proto::entity::send::State;
 use bristlecone_proto::entity::{
-    DropReceipt, EntityId, Origin, OutboxReply, Rejection, Reply, Send, StartChild, input, reply::Kind as ReplyKind,
+    DeliveryBlocked, DropReceipt, EntityId, Origin, OutboxReply, Rejection, Reply, Send, StartChild, input,
+    reply::Kind as ReplyKind,
 };
 use bristlecone_proto::{Message, record};
 
@@ -33,7 +36,7 @@ use crate::entity::draft::Draft;
 use crate::entity::row::Row;
 use crate::entity::{Entity, ReceiptKey, Run};
 use crate::workflow::{child, external, options};
-use crate::{Step, reply, schedule};
+use crate::{Step, reply, schedule, stuck};
 
 // ---------------------------------------------------------------- receiving
 
@@ -79,9 +82,6 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
         return draft.reject(reply::invalid_argument("outbox reply names a different run than its outbox message"));
     }
     let outcome = match input.reply.as_ref().and_then(|reply| reply.kind.clone()) {
-        Some(ReplyKind::Rejected(rejection)) if is_newly_blocked(&send, &rejection) => {
-            return block(draft, input.sequence, &rejection);
-        }
         Some(ReplyKind::Rejected(rejection)) if is_retryable(&rejection) => return draft.unchanged(reply::done()),
         Some(ReplyKind::Rejected(rejection)) => Err(rejection),
         Some(kind) => Ok(kind),
@@ -108,24 +108,31 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
     draft.finish(reply::done())
 }
 
-/// Returns whether a start has been refused, for the first time, for a reason that can last. The shard must then pass
-/// the rejection to the sender before it tries again.
-pub fn is_newly_blocked(send: &Send, rejection: &Rejection) -> bool {
+/// Handles `DeliveryBlocked`. Ignores a message that has been delivered meanwhile.
+pub(crate) fn apply_blocked(mut draft: Draft<'_>, report: &DeliveryBlocked) -> Step {
+    let (sequence, obstacle) = (report.sequence, report.obstacle());
+    let Some(send) = draft.entity().sends.get(&sequence).filter(|send| send.run_id == report.run_id) else {
+        return draft.unchanged(reply::done());
+    };
+    let (blocks, is_from_schedule) = (is_newly_blocked(send, obstacle), send.run_id.is_empty());
+    let is_recorded = stuck::messages::record(&mut draft, sequence, obstacle);
+    if blocks && let Some(send) = draft.send_mut(sequence) {
+        send.set_state(State::Blocked);
+        if is_from_schedule {
+            schedule::blocked(&mut draft, sequence, &report.message);
+        } else {
+            child::withdraw_if_orphaned(&mut draft, sequence);
+        }
+    }
+    if blocks || is_recorded { draft.finish(reply::done()) } else { draft.unchanged(reply::done()) }
+}
+
+/// Returns whether a report of this obstacle would turn a pending start into a blocked one.
+pub fn is_newly_blocked(send: &Send, obstacle: Obstacle) -> bool {
     let kind = send.input.as_ref().and_then(|input| input.kind.as_ref());
     send.state() == State::Pending
         && matches!(kind, Some(input::Kind::ScheduledStart(_) | input::Kind::StartChild(_)))
-        && matches!(rejection.cause(), reply::Cause::NoRoom | reply::Cause::Quarantined)
-}
-
-fn block(mut draft: Draft<'_>, sequence: u64, rejection: &Rejection) -> Step {
-    let Some(send) = draft.send_mut(sequence) else { return draft.unchanged(reply::done()) };
-    send.set_state(State::Blocked);
-    if matches!(send.input.as_ref().and_then(|input| input.kind.as_ref()), Some(input::Kind::StartChild(_))) {
-        child::withdraw_if_orphaned(&mut draft, sequence);
-    } else {
-        schedule::blocked(&mut draft, sequence, rejection);
-    }
-    draft.finish(reply::done())
+        && matches!(obstacle, Obstacle::Quota | Obstacle::Quarantine)
 }
 
 /// Withdraws a start by replacing it with an empty one.
@@ -142,10 +149,10 @@ pub(crate) fn withdraw(draft: &mut Draft<'_>, sequence: u64) {
     send.set_state(State::Withdrawn);
 }
 
-/// Returns the sequence numbers of the run's blocked messages.
-pub(crate) fn blocked_of(draft: &Draft<'_>, run_id: &str) -> Vec<u64> {
+/// Returns the blocked starts, each with its sequence number.
+pub(crate) fn blocked<'a>(draft: &'a Draft<'_>) -> impl Iterator<Item = (u64, &'a Send)> {
     let sends = draft.entity().sends.iter();
-    sends.filter(|(_, send)| send.state() == State::Blocked && send.run_id == run_id).map(|(at, _)| *at).collect()
+    sends.filter(|(_, send)| send.state() == State::Blocked).map(|(sequence, send)| (*sequence, send))
 }
 
 /// Deletes the child starts, signals and cancellations that a closing run sent in this same step, because the run can

@@ -412,6 +412,12 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
         _ => {}
     }
     let running = head.running.iter().position(|run| run.first_run_id == execution.run_id);
+    // A workflow can respond to a cancellation by completing.
+    if running.and_then(|at| head.running.get(at)).is_some_and(|run| run.terminate_sent || run.cancel_sent) {
+        head.replaced_runs = head.replaced_runs.saturating_add(1);
+    } else if message.status() == Status::Completed && !is_repeated {
+        head.replaced_runs = 0;
+    }
     let Some(running) = running else {
         head.overlapping_runs = head.overlapping_runs.saturating_sub(was_open.into());
         return;

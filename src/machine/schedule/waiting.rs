@@ -14,7 +14,6 @@
 
 use alloc::vec::Vec;
 
-use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::entity::send::State;
 use bristlecone_proto::record::{ScheduleBuffered, ScheduleStarting};
 
@@ -26,13 +25,13 @@ use crate::entity::outbox;
 use crate::time::{UnixNanos, nanos};
 
 /// Handles the report that the start of `action` is blocked.
-pub(crate) fn blocked(draft: &mut Draft<'_>, action: u64, rejection: &Rejection) {
+pub(crate) fn blocked(draft: &mut Draft<'_>, action: u64, message: &str) {
     if !in_flight(draft).any(|(start, _)| start.action == action) {
         // The schedule that sent it has been deleted.
         return outbox::withdraw(draft, action);
     }
     if let Some(schedule) = draft.schedule_mut() {
-        schedule.head.blocked_by = rejection.message.chars().take(REJECTION_CHARS_MAX).collect();
+        schedule.head.blocked_by = message.chars().take(REJECTION_CHARS_MAX).collect();
     }
     advance::run(draft);
 }

@@ -2,33 +2,36 @@
 //!
 //! # Contract
 //! The shard reports each such message repeatedly. A sender records one message for each reason, so a blocked fan-out
-//! costs one write. The step that removes the message from the outbox also removes its record.
+//! changes the run once. The step that removes the message from the outbox also removes its record, or passes it
+//! on to another blocked start.
 
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use bristlecone_proto::entity::Send;
 use bristlecone_proto::entity::delivery_blocked::Obstacle;
 use bristlecone_proto::entity::input::Kind;
-use bristlecone_proto::entity::{DeliveryBlocked, Send};
+use bristlecone_proto::entity::send::State;
 use bristlecone_proto::record::BlockedMessage;
 
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::{Step, reply};
+use crate::entity::outbox;
 
-/// Handles `DeliveryBlocked`. Ignores a message that has been delivered meanwhile, or whose run is deleted.
-pub(crate) fn blocked(mut draft: Draft<'_>, input: &DeliveryBlocked) -> Step {
-    let (run_id, sequence) = (&input.run_id, input.sequence);
-    let send = draft.entity().sends.get(&sequence).filter(|send| send.run_id == *run_id && draft.get(run_id).is_some());
-    let is_new = |reason: &String| recorded(&draft, run_id).iter().all(|known| known.reason != *reason);
-    let Some(reason) = send.map(|send| reason(send, input.obstacle())).filter(is_new) else {
-        return draft.unchanged(reply::done());
+/// Marks the run that sent a message. Returns `false` if that run is deleted, or has this reason already.
+pub(crate) fn record(draft: &mut Draft<'_>, sequence: u64, obstacle: Obstacle) -> bool {
+    let Some(send) = draft.entity().sends.get(&sequence).filter(|send| draft.get(&send.run_id).is_some()) else {
+        return false;
     };
-    let messages = recorded_mut(&mut draft, run_id);
+    let (run_id, reason) = (send.run_id.clone(), reason(send, obstacle));
+    if recorded(draft, &run_id).iter().any(|known| known.reason == reason) {
+        return false;
+    }
+    let messages = recorded_mut(draft, &run_id);
     messages.retain(|known| known.sequence != sequence);
     messages.push(BlockedMessage { sequence, reason });
-    draft.finish(reply::done())
+    true
 }
 
 /// Removes the records of the messages that have left the outbox. Call it at the end of a step.
@@ -37,9 +40,16 @@ pub(crate) fn forget_removed(draft: &mut Draft<'_>) {
     let removed = changes.filter_map(|(sequence, before, now)| Some((*sequence, before.filter(|_| now.is_none())?)));
     let known =
         removed.filter(|(sequence, send)| recorded(draft, &send.run_id).iter().any(|it| it.sequence == *sequence));
-    let known: Vec<(u64, String)> = known.map(|(sequence, send)| (sequence, send.run_id.clone())).collect();
-    for (sequence, run_id) in known {
-        recorded_mut(draft, &run_id).retain(|known| known.sequence != sequence);
+    let known: Vec<(u64, String, State)> = known.map(|(at, send)| (at, send.run_id.clone(), send.state())).collect();
+    for (sequence, run_id, state) in known {
+        // Only a start can be blocked or withdrawn, so the reason of such a message also fits another blocked start.
+        let next = outbox::blocked(draft).find(|(_, send)| send.run_id == run_id).map(|(next, _)| next);
+        let messages = recorded_mut(draft, &run_id);
+        let next = next.filter(|next| state != State::Pending && messages.iter().all(|known| known.sequence != *next));
+        match messages.iter_mut().find(|known| known.sequence == sequence).zip(next) {
+            Some((known, next)) => known.sequence = next,
+            None => messages.retain(|known| known.sequence != sequence),
+        }
     }
 }
 

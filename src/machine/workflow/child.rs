@@ -17,7 +17,7 @@
 //! | The child closes before the parent records its start | The parent records the start, then the close |
 //! | The parent closes in the step that initiates the child | `StartChild` is never sent |
 //! | The parent closes while `StartChild` is in flight | The parent close policy applies; an abandoned child runs |
-//! | The parent closes while `StartChild` is blocked | It is withdrawn, except for an abandoned child or after a reset |
+//! | The parent closes while `StartChild` is blocked | It is withdrawn, unless abandoned or inherited by a reset run |
 //! | The parent is closed or deleted when the child closes | `ChildClosed` is ignored |
 
 mod after_reset;
@@ -26,6 +26,7 @@ pub(crate) use after_reset::{await_child, await_children, on_await_reply};
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{
     ChildClosed, ChildStarted, EntityId, ParentClosed, ParentRecorded, Rejection, RunRef, StartChild, input,
@@ -271,13 +272,20 @@ pub(crate) fn on_start_reply(
     }
 }
 
-/// Withdraws a blocked `StartChild` if its parent has closed, and the parent close policy would end the child.
+/// Calls [`withdraw_if_orphaned`] for every blocked start.
+pub(crate) fn withdraw_orphans(draft: &mut Draft<'_>) {
+    for sequence in Vec::from_iter(outbox::blocked(draft).map(|(sequence, _)| sequence)) {
+        withdraw_if_orphaned(draft, sequence);
+    }
+}
+
+/// Withdraws a blocked `StartChild` if no open run waits for it, and the parent close policy would end the child.
 pub(crate) fn withdraw_if_orphaned(draft: &mut Draft<'_>, sequence: u64) {
     let Some(send) = draft.entity().sends.get(&sequence) else { return };
     let Some(input::Kind::StartChild(start)) = send.input.as_ref().and_then(|input| input.kind.as_ref()) else {
         return;
     };
-    let is_wanted = draft.get(&send.run_id).is_some_and(|run| run.is_running() || !run.head.reset_run_id.is_empty())
+    let is_wanted = draft.get(&send.run_id).is_some_and(Run::is_running)
         || run_awaiting_start(draft, &send.run_id, start.initiated_event_id).is_some()
         || start.attributes.as_ref().is_some_and(|child| child.parent_close_policy() == ParentClosePolicy::Abandon);
     if !is_wanted {

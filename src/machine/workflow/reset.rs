@@ -97,6 +97,7 @@ fn execute(draft: &mut Draft<'_>, request: &ResetWorkflowExecutionRequest, input
     draft.run_mut(&new_run_id).head.is_reset_of_import = draft.run(&base_id).head.has_imported_events();
     let access = if input.may_cross_namespaces { Access::AllNamespaces } else { Access::OwnNamespace };
     resend(draft, &new_run_id, input.staged.as_ref().map_or(&[][..], |staged| &staged.events), access)?;
+    child::withdraw_orphans(draft);
     // The new run may have missed a child's close if the base run was closed, or if no event was reapplied.
     if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);

@@ -51,10 +51,13 @@ async fn flush(ctx: &ReconcilerContext) -> bool {
 async fn advance(ctx: &ReconcilerContext, shard: &Shard, split: Split, is_flushed: bool) {
     let Some(local) = ctx.shards.get(shard.group_id) else { return };
     let is_split = local.group.extent().is_some_and(|extent| extent.generation > shard.generation);
-    let leads = local.group.leadership().borrow().is_local;
-    if !is_split && is_flushed {
-        local.request_split(shard.generation, split);
-    } else if is_split && leads {
+    if !is_split {
+        if is_flushed {
+            local.request_split(shard.generation, split);
+        }
+        return;
+    }
+    if local.group.leadership().borrow().is_local {
         let finish = meta_call::Kind::FinishSplit(shard.clone());
         if let Err(rejection) = ctx.meta.call(finish, Instant::now() + STEP_TIMEOUT).await {
             tracing::info!(group = shard.group_id, reason = rejection.message, "failed to publish a split; will retry");

@@ -1,18 +1,23 @@
-//! Scenario: the node that runs a batch job is killed.
+//! Scenarios in which the node that runs a batch job is killed.
 
 use anyhow::{Context, ensure};
 use bristlecone_api::frontend::batch::job::TASK_QUEUE;
+use bristlecone_base::proto_json;
+use bristlecone_proto::admin::PreviewBatchRequest;
 use bristlecone_proto::node::{QueueKey, TaskKind};
-use bristlecone_proto::temporal::api::batch::v1::BatchOperationReset;
-use bristlecone_proto::temporal::api::enums::v1::{BatchOperationState, ResetType};
+use bristlecone_proto::temporal::api::batch::v1::{BatchOperationDeletion, BatchOperationReset};
+use bristlecone_proto::temporal::api::enums::v1::{BatchOperationState, BatchOperationType, ResetType};
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CountWorkflowExecutionsRequest, DescribeBatchOperationRequest, DescribeWorkflowExecutionRequest,
-    StartBatchOperationRequest,
+    StartBatchOperationRequest, TerminateWorkflowExecutionRequest,
 };
+use futures::future::try_join_all;
 
 use super::{TestCluster, complete_task, internals, until};
-use crate::tenants::{Tenant, execution};
+use crate::nemesis::admin;
+use crate::run::retry_until_ok;
+use crate::tenants::{Tenant, execution, timed};
 
 /// Enough workflows for the job to need several pages.
 const WORKFLOWS: i64 = 130;
@@ -83,5 +88,65 @@ pub(super) async fn runner_killed(cluster: &TestCluster) -> anyhow::Result<()> {
         counts == [WORKFLOWS; 3] && job.failure_operation_count == 0,
         "violated: expected one reset each: {counts:?}"
     );
+    Ok(())
+}
+
+/// A preview shows more closed runs than a plan can list. Older workflows then close too, and the job must spare them.
+pub(super) async fn bound_to_large_preview(cluster: &TestCluster) -> anyhow::Result<()> {
+    const SHOWN: i64 = 1_050;
+    const LATER: i64 = 50;
+    let node = cluster.other(&[])?;
+    let (api, tenant) = (cluster.api(&node), Tenant { name: NAMESPACE.into(), id: String::new() });
+    let start = async |id: String| api.clone().start_workflow_execution(tenant.start(&id)).await;
+    let terminate = async |id: String| {
+        let (namespace, workflow_execution) = (NAMESPACE.into(), execution(&id, ""));
+        let request = TerminateWorkflowExecutionRequest { namespace, workflow_execution, ..Default::default() };
+        api.clone().terminate_workflow_execution(request).await
+    };
+    let count = async |query: &str| {
+        let request = CountWorkflowExecutionsRequest { namespace: NAMESPACE.into(), query: query.into() };
+        let counted =
+            retry_until_ok(async || api.clone().count_workflow_executions(timed(request.clone())).await).await;
+        counted.map(|counted| counted.into_inner().count)
+    };
+    try_join_all((0..LATER).map(|number| start(format!("later-{number}")))).await?;
+    for round in 0..SHOWN / LATER {
+        let ids = || (0..LATER).map(|number| format!("shown-{round}-{number}"));
+        try_join_all(ids().map(start)).await?;
+        try_join_all(ids().map(terminate)).await?;
+    }
+    let preview = PreviewBatchRequest {
+        namespace: NAMESPACE.into(),
+        query: "ExecutionStatus = 'Terminated'".into(),
+        operation: BatchOperationType::DeleteWorkflow.into(),
+        ..Default::default()
+    };
+    let preview = admin(&cluster.world, &node).preview_batch(timed(preview)).await?.into_inner();
+    ensure!(preview.count == SHOWN, "violated: batch: the preview shows {} runs", preview.count);
+    try_join_all((0..LATER).map(|number| terminate(format!("later-{number}")))).await?;
+
+    let plan = proto_json::to_value(&preview.plan.context("there is no plan")?).map_err(anyhow::Error::msg)?;
+    let job = StartBatchOperationRequest {
+        namespace: NAMESPACE.into(),
+        job_id: "job".into(),
+        reason: "a test".into(),
+        visibility_query: plan.to_string(),
+        operation: Some(Operation::DeletionOperation(BatchOperationDeletion::default())),
+        ..Default::default()
+    };
+    api.clone().start_batch_operation(job).await?;
+    until("half of the job", async || count("").await.is_ok_and(|left| left < SHOWN / 2)).await?;
+    for node in cluster.world.nodes() {
+        cluster.world.crash(&node, true);
+        cluster.world.start(&node);
+    }
+    let is_completed = async || {
+        let request = DescribeBatchOperationRequest { namespace: NAMESPACE.into(), job_id: "job".into() };
+        let described = api.clone().describe_batch_operation(timed(request)).await;
+        described.is_ok_and(|job| job.get_ref().state() == BatchOperationState::Completed)
+    };
+    until("the end of the job", is_completed).await?;
+    let left = [count("").await?, count("WorkflowId STARTS_WITH 'later'").await?];
+    ensure!(left == [LATER; 2], "violated: batch: {left:?} runs are left, in all and of those that were not shown");
     Ok(())
 }

@@ -9,6 +9,7 @@ mod archival;
 mod backlogs;
 mod backup_upkeep;
 mod batch;
+mod blocked_starts;
 mod bootstrap;
 mod callbacks;
 mod clock_jump;
@@ -113,6 +114,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("retention-by-outcome", Some(Bug::ShortestRetentionForAll)),
     ("retention-by-outcome", Some(Bug::LongestRetentionForAll)),
     ("task-queue-list", None),
+    ("busy-worker-without-heartbeats", None),
     ("task-queue-list-with-evictions", Some(Bug::QueuesListedFromMemory)),
     ("version-rollout", Some(Bug::PinIgnored)),
     ("tasks-across-transfers", Some(Bug::SpeculativeTaskNotHandedOver)),
@@ -152,10 +154,12 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("repair-from-stale-replica", Some(Bug::RepairLowersVote)),
     ("repair-diverged-leader", Some(Bug::RepairKeepsDivergedRows)),
     ("repair-two-nodes", None),
+    ("repair-beside-diverged-replica", None),
     ("log-loses-its-tail", Some(Bug::LostTailAccepted)),
     ("replace-all-nodes", None),
     ("guarded-removal", None),
     ("refused-for-space", None),
+    ("leave-with-stale-voter", None),
     ("refused-membership-changes", None),
     ("refused-deletions-and-takeovers", None),
     ("rebuild-across-meta-leaders", None),
@@ -216,6 +220,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("removal-with-stale-leader", None),
     ("export-under-crashes", Some(Bug::ExportedUnsettled)),
     ("batch-runner-killed", None),
+    ("batch-after-large-preview", None),
+    ("blocked-starts-withdrawn", None),
     ("stuck-runs", Some(Bug::StuckIndexKept)),
     ("standalone-commands-across-transfers", Some(Bug::DedupOff)),
     ("task-dies", None),
@@ -277,6 +283,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "long-outbox-after-failover" => backlogs::long_outbox(&TestCluster::new(seed, 1).await?).await,
             "retention-in-shared-slot" => backlogs::shared_slot(&TestCluster::new(seed, 1).await?).await,
             "retention-by-outcome" => retention::by_outcome(&TestCluster::new(seed, 1).await?).await,
+            "busy-worker-without-heartbeats" => {
+                task_queues::busy_worker_without_heartbeats(&TestCluster::new(seed, 1).await?).await
+            }
             "task-queue-list" => task_queues::list(seed, false).await,
             "task-queue-list-with-evictions" => task_queues::list(seed, true).await,
             "archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 1).await?).await,
@@ -321,6 +330,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-with-power-cuts" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, true).await,
             "repair-from-stale-replica" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, false).await,
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
+            "repair-beside-diverged-replica" => repair::beside_diverged_replica(&repair::cluster(seed, 1).await?).await,
             "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
             "log-loses-its-tail" => lost_tail::is_refused(repair::cluster(seed, 1).await?).await,
             "replace-all-nodes" => moves::replace_all(seed).await,
@@ -332,6 +342,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "refused-membership-changes" => refusals::of_membership_changes(&TestCluster::new(seed, 1).await?).await,
             "refused-deletions-and-takeovers" => {
                 refusals::of_deletions_and_takeovers(&TestCluster::new(seed, 1).await?).await
+            }
+            "leave-with-stale-voter" => {
+                refusals::of_a_leave_with_a_stale_voter(&TestCluster::new(seed, 1).await?).await
             }
             "refused-for-space" => refusals::for_lack_of_space(&TestCluster::new(seed, 1).await?).await,
             "stuck-move" => moves::stuck(seed).await,
@@ -390,6 +403,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "migration-under-signals" => migration::under_signals(seed).await,
             "export-aborted" => export::aborted(seed).await,
             "export-under-crashes" => export::under_crashes(seed).await,
+            "batch-after-large-preview" => {
+                batch::bound_to_large_preview(&TestCluster::with_full_caches(seed, 3).await?).await
+            }
+            "blocked-starts-withdrawn" => blocked_starts::withdrawn_under_crashes(seed).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "stuck-runs" => stuck_runs::counted_across_a_failover(&TestCluster::new(seed, 1).await?).await,
             "standalone-commands-across-transfers" => {

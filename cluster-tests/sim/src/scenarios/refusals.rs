@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_control::cluster_status::REMOVABLE_AFTER;
+use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::leave_node_request::Step;
 use bristlecone_proto::admin::{
     ConfigureClusterRequest, DrainNodeRequest, HoldClusterRequest, LeaveNodeRequest, RemoveNodeRequest,
@@ -17,11 +18,12 @@ use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceReques
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::TestCluster;
 use super::metadata::{exists, register};
+use super::{TestCluster, internals, until};
 use crate::lasting::fill;
 use crate::nemesis::admin;
 use crate::script;
+use crate::tenants::timed;
 use crate::wire::Wire;
 
 /// Longer than the cluster needs to notice a silent node or a wrong clock, and than a pass of any job.
@@ -54,6 +56,41 @@ pub(super) async fn of_membership_changes(cluster: &TestCluster) -> anyhow::Resu
     cluster.world.crash(&third, false);
     sleep(NOTICE_TIME).await;
     refused(client.remove_node(remove(leader_id, true)).await, "without a quorum")
+}
+
+/// A leaving node is not removed while a voter still has the membership in which the meta group needs it.
+pub(super) async fn of_a_leave_with_a_stale_voter(cluster: &TestCluster) -> anyhow::Result<()> {
+    cluster.freeze(true).await?;
+    let spare = cluster.join().await?;
+    cluster.settle().await?;
+    let meta_leader = cluster.leader(META_GROUP)?;
+    let leaving = cluster.other(&[&meta_leader, &spare])?;
+    let stale = cluster.other(&[&meta_leader, &spare, &leaving])?;
+    let replica_on = |node| internals(node)?.groups.group(META_GROUP).context("the node has no metadata");
+    let (node_id, mut client) = (leaving.id().context("no id")?, admin(&cluster.world, &meta_leader));
+    let (led, leave) = (replica_on(&meta_leader)?, LeaveNodeRequest { node_id, ..Default::default() });
+    replica_on(&stale)?.refuse_entries(true);
+    let mut view = internals(&meta_leader)?.meta.watch();
+    // A snapshot would update the stale voter. The backup agent releases the log at each change of the metadata.
+    let keep_log = async {
+        loop {
+            led.keep_entries_after(Some(0));
+            view.changed().await?;
+            tokio::task::yield_now().await;
+        }
+    };
+    let try_to_leave = async {
+        client.leave_node(LeaveNodeRequest { step: Step::Begin.into(), ..leave }).await?;
+        until("the change of voters", async || !led.status().voters.contains(&node_id)).await?;
+        sleep(NOTICE_TIME).await;
+        anyhow::Ok(client.leave_node(timed(leave)).await?.into_inner().replicas_left)
+    };
+    let replicas_left = tokio::select! { biased; failed = keep_log => failed, left = try_to_leave => left }?;
+    ensure!(replicas_left == 1, "violated: moves: the leave left {replicas_left} replicas, instead of waiting for one");
+
+    replica_on(&stale)?.refuse_entries(false);
+    let has_left = async || client.leave_node(timed(leave)).await.is_ok_and(|it| it.get_ref().replicas_left == 0);
+    until("the node to leave", has_left).await.context("violated: moves")
 }
 
 /// No node goes, and the replication factor is not raised, if the other disks cannot take the replicas.
@@ -94,6 +131,15 @@ pub(super) async fn of_deletions_and_takeovers(cluster: &TestCluster) -> anyhow:
     for step_ms in [2 * HOUR_MS, 0] {
         for (node, number) in cluster.world.nodes().iter().zip(1_i64..) {
             node.clock.set_offset_ms(number * step_ms);
+        }
+        sleep(NOTICE_TIME * 2).await;
+    }
+    // A new process has no earlier time from which it could recognize a jump.
+    for step_ms in [2 * HOUR_MS, 0] {
+        for (node, number) in cluster.world.nodes().iter().zip(1_i64..) {
+            cluster.world.crash(node, false);
+            node.clock.set_offset_ms(number * step_ms);
+            cluster.world.start(node);
         }
         sleep(NOTICE_TIME * 2).await;
     }

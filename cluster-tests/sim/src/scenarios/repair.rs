@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_proto::admin::{CheckReplicasRequest, CheckReplicasResponse};
+use bristlecone_proto::record::Divergence;
 use bristlecone_storage::state::keys::{self, Key};
 use bristlecone_storage::state::{BatchBuilder, Direction, Limit, Read, StateStore};
 use bytes::Bytes;
@@ -105,6 +106,26 @@ pub(super) async fn diverged_leader(cluster: &mut TestCluster) -> anyhow::Result
         let has_given_up = matches!(&event, Some(NodeEvent::Ended(_, why)) if why.contains("was repaired 3 times"));
         ensure!(has_given_up, "violated: repair: the fourth repair in a day led to {event:?}");
     }
+    Ok(())
+}
+
+/// A check has outvoted two replicas, but only one of them has been told. It must not fetch the other's rows.
+pub(super) async fn beside_diverged_replica(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (group_id, [leader, ..]) = cluster.roles().await?;
+    populate(cluster, &leader).await?;
+    // Sources are asked in the order of their ids.
+    let mut nodes = cluster.world.nodes();
+    nodes.sort_by_key(|node| node.id());
+    let [unaware, _, victim] = nodes.as_slice() else { anyhow::bail!("the cluster does not have three nodes") };
+    let row = history_row(victim, group_id)?;
+    let original = victim.store().get(&row)?;
+    alter(unaware, &row, b"altered")?;
+    alter(victim, &row, b"altered")?;
+    let node_ids = [unaware, victim].into_iter().filter_map(|node| node.id()).collect();
+    internals(victim)?.health.repair.report_divergence(Divergence { group_id, index: 1, node_ids });
+    until("the node to end", async || victim.wants_restart()).await?;
+    repair(cluster, victim, false).await?;
+    ensure!(victim.store().get(&row)? == original, "violated: repair: the rows came from a diverged replica");
     Ok(())
 }
 

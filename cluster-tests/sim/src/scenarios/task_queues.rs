@@ -1,19 +1,26 @@
 //! The list of task queues, while shards split and fail over. With small caches, they evict most queues.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use bristlecone_proto::admin::ListTaskQueuesRequest;
+use bristlecone_proto::node::listed_queue::State;
+use bristlecone_proto::node::{ListedQueue, TaskKind};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
-use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollActivityTaskQueueRequest, StartWorkflowExecutionRequest,
+};
+use tokio::time::sleep;
 
-use super::TestCluster;
 use super::metadata::register;
 use super::splits::{split, widest};
+use super::{TestCluster, complete_task, until};
 use crate::nemesis::admin;
 use crate::node::SimNode;
 use crate::options::Options;
 use crate::run::retry_until_ok;
+use crate::script;
 use crate::tenants::timed;
 
 const QUEUES: u64 = 20;
@@ -36,6 +43,33 @@ pub(super) async fn list(seed: u64, small_caches: bool) -> anyhow::Result<()> {
     let leader = cluster.leader(shard)?;
     cluster.world.crash(&leader, true);
     check(cluster, &cluster.other(&[&leader])?, &tenant.name).await
+}
+
+/// A worker that sends no heartbeats is not reported as missing while it runs an activity, also after a failover.
+pub(super) async fn busy_worker_without_heartbeats(cluster: &TestCluster) -> anyhow::Result<()> {
+    /// Longer than a poll or a restart is remembered.
+    const FORGETTING_TIME: Duration = Duration::from_secs(100);
+    let (_, [leader, _, node]) = cluster.roles().await?;
+    let (tenant, mut api) = (register(cluster, &node).await?, cluster.api(&node));
+    api.start_workflow_execution(tenant.start("w")).await?;
+    let activities = ["running", "waiting"].map(|id| script::activity_within(id, "", 300_000));
+    complete_task(&api, &tenant.name, activities.into()).await?;
+    let (namespace, task_queue) = (tenant.name.clone(), Some(script::queue()));
+    let poll = PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
+    api.poll_activity_task_queue(timed(poll)).await?;
+    let state = async || {
+        let request = ListTaskQueuesRequest { namespace: tenant.name.clone(), ..Default::default() };
+        let queues = admin(&cluster.world, &node).list_task_queues(timed(request)).await.ok()?.into_inner().queues;
+        queues.iter().find(|queue| queue.kind() == TaskKind::Activity).map(ListedQueue::state)
+    };
+    for when in ["before a failover", "after a failover"] {
+        sleep(FORGETTING_TIME).await;
+        let found = state().await;
+        ensure!(found == Some(State::Unknown), "violated: lists: {when}, a busy worker's queue is {found:?}");
+        cluster.world.crash(&leader, true);
+        cluster.world.start(&leader);
+    }
+    until("the attempt's timeout", async || state().await == Some(State::NoWorker)).await.context("violated: lists")
 }
 
 /// Returns the name of each queue and the number of its tasks.

@@ -218,6 +218,12 @@ async fn a_join_is_recorded_and_a_call_without_a_record_fails() {
         client.send_once(&super::path::<RegisterNamespaceRequest>(), register(SHOP).encode_to_vec().into()).await;
     assert!(status.is_err_and(|status| status.message().contains("cannot write its audit log")));
     assert_eq!(client.code(&describe(SHOP)).await, Code::NotFound);
+    until("the warning", RECOVERY_TIMEOUT, || async {
+        let health = cluster.cli(1, &["health", "--allow-too-few-nodes", "--output=json"]);
+        let text = String::from_utf8_lossy(&health.stdout).into_owned();
+        if text.contains("audit-log-failing") { Ok(()) } else { Err(text) }
+    })
+    .await;
 }
 
 #[tier(ci, current_thread)]

@@ -216,7 +216,7 @@ impl Writer {
             }),
         };
         if let (Err(error), false) = (&written, std::mem::replace(&mut self.is_failing, written.is_err())) {
-            tracing::error!(path = %self.path.display(), %error, "cannot write the audit log; audited calls fail");
+            tracing::error!(path = %self.path.display(), %error, "failed to append to the audit log");
         }
         written
     }

@@ -2,21 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bristlecone_base::node_health::Health;
 use bristlecone_engine::shard::CallError;
 use bristlecone_engine::shard::audit::{Cause, Effect, Removal, RemovalLog};
 use bristlecone_proto::EntityKind;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{AuditLog, Event, Lane, Outcome, Record, WRITE_TIMEOUT};
+use super::{AuditLog, Event, Lane, Outcome, Record};
 
 /// The `service` of these records.
 const SERVICE: &str = "bristlecone.shard";
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before each probe of a failing log, and before the first summary of a purge.
+const UPKEEP_DELAY: Duration = Duration::from_secs(1);
 /// The time between two summaries of one namespace and cause. Retention is always at work in every namespace.
 const RETENTION_SUMMARY_INTERVAL: Duration = Duration::from_secs(3_600);
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,15 +26,17 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 /// The log's state for removals.
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Set from a failed write until a probe succeeds, so that a broken log delays each shard only once.
-    is_failing: AtomicBool,
+    /// The error of a failed write, until a probe succeeds. So a broken log delays each shard only once.
+    failure: Mutex<Option<String>>,
+    /// Wakes [`AuditLog::run_upkeep`] for a failure or a new count.
+    has_work: Notify,
     /// By namespace name and cause: the runs that no summary has reported yet, and when the next one is due.
     counts: Mutex<BTreeMap<(String, Cause), (u64, Instant)>>,
 }
 
 impl RemovalLog for AuditLog {
     fn check_writable(&self) -> Result<(), CallError> {
-        if self.removals.is_failing.load(Ordering::Relaxed) {
+        if self.removals.failure.lock().is_some() {
             metrics::counter!("audit_calls_refused", "reason" => "write_failed").increment(1);
             return Err(CallError::AuditFailed);
         }
@@ -44,13 +48,7 @@ impl RemovalLog for AuditLog {
             let first = self.next_calls(removals.len());
             let describe = |(removal, call)| self.describe_removal(removal, call, Outcome::Started);
             let records: Vec<_> = removals.iter().zip(first..).map(describe).collect();
-            if matches!(timeout(WRITE_TIMEOUT, self.write_synced(&records, false)).await, Ok(Ok(()))) {
-                return Some(first);
-            }
-            if !self.removals.is_failing.swap(true, Ordering::Relaxed) {
-                tracing::error!("cannot write the audit log; this node's shards terminate and delete nothing");
-            }
-            None
+            self.write_synced(&records, false).await.ok().map(|()| first)
         })
     }
 
@@ -64,25 +62,52 @@ impl RemovalLog for AuditLog {
     fn count_removals(&self, removals: Vec<Removal>) {
         let (now, mut counts) = (Instant::now(), self.removals.counts.lock());
         for removal in removals {
-            counts.entry((removal.entity.namespace, removal.cause)).or_insert((0, now)).0 += 1;
+            let new = || {
+                self.removals.has_work.notify_one();
+                (0, now)
+            };
+            counts.entry((removal.entity.namespace, removal.cause)).or_insert_with(new).0 += 1;
         }
     }
 }
 
 impl AuditLog {
-    /// Writes the summaries that are due, and detects the recovery of a file that has failed. Never returns.
-    pub async fn run_upkeep(self: Arc<Self>) {
+    /// Writes the summaries that are due, reports a failing log in `health`, and detects its recovery. Never returns.
+    pub async fn run_upkeep(self: Arc<Self>, health: Arc<Health>) {
         loop {
-            sleep(UPKEEP_INTERVAL).await;
-            if !self.removals.is_failing.load(Ordering::Relaxed) {
-                self.summarize(|due| due <= Instant::now());
+            let failure = self.removals.failure.lock().clone();
+            health.set_audit_failure(failure.clone());
+            if failure.is_some() {
+                sleep(UPKEEP_DELAY).await;
+                self.probe().await;
                 continue;
             }
-            let (began, probe) = (Instant::now(), event("CheckAuditLog", self.next_calls(1), Outcome::Ok));
-            if self.write_synced(&[self.describe(&probe)], false).await.is_ok() && began.elapsed() < WRITE_TIMEOUT {
-                self.removals.is_failing.store(false, Ordering::Relaxed);
-                tracing::info!("the audit log can be written again");
+            self.summarize(|due| due <= Instant::now());
+            let next_due = self.removals.counts.lock().values().map(|(_, due)| *due).min();
+            match next_due {
+                Some(due) => drop(timeout_at(due, self.removals.has_work.notified()).await),
+                None => self.removals.has_work.notified().await,
             }
+            sleep(UPKEEP_DELAY).await;
+        }
+    }
+
+    /// Records that a write has failed.
+    pub(super) fn set_failing(&self, reason: &str) {
+        if self.removals.failure.lock().replace(reason.to_owned()).is_none() {
+            tracing::error!(
+                reason,
+                "cannot write the audit log; audited calls fail, and shards terminate and delete nothing"
+            );
+            self.removals.has_work.notify_one();
+        }
+    }
+
+    async fn probe(&self) {
+        let probe = self.describe(&event("CheckAuditLog", self.next_calls(1), Outcome::Ok));
+        if self.write_synced(&[probe], false).await.is_ok() {
+            *self.removals.failure.lock() = None;
+            tracing::info!("the audit log can be written again");
         }
     }
 

@@ -2,12 +2,12 @@
 //!
 //! # Contract
 //! The preview uses the filter and the scan of a job. If the scan ends within the limits of a plan, the plan lists the
-//! runs. Otherwise it holds their number and the latest start time.
+//! runs, or has their fingerprints. Otherwise it holds only their number and the latest start time.
 
 use bristlecone_base::memory;
 use bristlecone_machine::reply::{code, invalid_argument, plain};
-use bristlecone_proto::admin::{BatchPlan, PreviewBatchRequest, PreviewBatchResponse, batch_plan};
-use bristlecone_proto::node::{Scan, ScanPosition};
+use bristlecone_proto::admin::{BatchPlan, PreviewBatchRequest, PreviewBatchResponse};
+use bristlecone_proto::node::Scan;
 use bristlecone_proto::temporal::api::enums::v1::BatchOperationType;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartBatchOperationRequest;
 use bristlecone_query::{Check, Filter, FilterError, Query, Value, parsing_bytes};
@@ -15,7 +15,8 @@ use bristlecone_storage::state::keys::SLOTS;
 use tokio::time::Instant;
 
 use super::super::batch::job::targets::{newest_start, runs, target};
-use super::super::batch::plan::{self, RUNS_MAX};
+use super::super::batch::plan::{self, FINGERPRINTS_MAX, RUNS_MAX};
+use super::super::batch::progress::Target;
 use super::super::{Result, batch, errors};
 use super::{Admin, Frontend};
 
@@ -66,7 +67,13 @@ pub(crate) async fn preview_batch(
     let started_until = newest_start(visibility, id, &Filter::default(), deadline).await?.unwrap_or(0);
     let every_run = batch::request::deletes(operation.as_ref());
     let scan = Scan { from: None, end_slot: SLOTS.into(), every_run, started_until };
-    let (found, is_complete) = find(frontend, id, &filter, scan, deadline).await?;
+    let mut search = Search { frontend, namespace_id: id, filter: &filter, scan, deadline };
+    let mut found: Vec<Target> = Vec::new();
+    let take = |page: Vec<Target>| {
+        found.extend(page);
+        found.len() <= RUNS_MAX && found.iter().map(|run| run.workflow_id.len()).sum::<usize>() <= ID_BYTES_MAX
+    };
+    let is_complete = search.read(take).await?;
     if !is_complete && (found.is_empty() || is_selection) {
         return Err(plain(
             code::FAILED_PRECONDITION,
@@ -77,7 +84,7 @@ pub(crate) async fn preview_batch(
     let mut plan = BatchPlan { query, now, started_until, ..BatchPlan::default() };
     let mut response = PreviewBatchResponse {
         count: i64::try_from(found.len()).unwrap_or(i64::MAX),
-        sample: found.iter().take(SAMPLE_RUNS).cloned().collect(),
+        sample: found.iter().take(SAMPLE_RUNS).cloned().map(plan::run_of).collect(),
         is_forwarded: namespace.record.is_forwarded(),
         ..PreviewBatchResponse::default()
     };
@@ -87,12 +94,25 @@ pub(crate) async fn preview_batch(
         false => None,
     };
     if is_complete {
-        plan.runs = found;
+        plan.runs = found.into_iter().map(plan::run_of).collect();
     } else {
         match visibility.count(id, &filter, deadline).await {
             Ok(counted) => (response.count, plan.count_max) = (counted.count, counted.count),
             Err(rejection) if rejection.code == code::FAILED_PRECONDITION => response.is_lower_bound = true,
             Err(rejection) => return Err(rejection),
+        }
+        if usize::try_from(response.count).is_ok_and(|count| count <= FINGERPRINTS_MAX) {
+            let mut fingerprints = Vec::from_iter(found.iter().map(|run| plan::fingerprint(&plan, run)));
+            let take = |page: Vec<Target>| {
+                fingerprints.extend(page.iter().map(|run| plan::fingerprint(&plan, run)));
+                fingerprints.len() <= FINGERPRINTS_MAX
+            };
+            if search.read(take).await? {
+                fingerprints.sort_unstable();
+                plan.count_max = i64::try_from(fingerprints.len()).unwrap_or(i64::MAX);
+                plan.fingerprints = fingerprints.concat().into();
+                (response.count, response.is_lower_bound) = (plan.count_max, false);
+            }
         }
     }
     response.is_everything = total.is_some_and(|total| filter == everything || response.count >= total);
@@ -116,26 +136,32 @@ fn query_of_job(request: &PreviewBatchRequest) -> std::result::Result<String, Fi
     })
 }
 
-/// Returns the first matches, and whether they are all and fit in a plan. Leaves half of the time for a count.
-async fn find(
-    frontend: &Frontend,
-    namespace_id: &str,
-    filter: &Filter,
-    mut scan: Scan,
+/// The scan of a preview.
+struct Search<'a> {
+    frontend: &'a Frontend,
+    namespace_id: &'a str,
+    filter: &'a Filter,
+    scan: Scan,
     deadline: Instant,
-) -> Result<(Vec<batch_plan::Run>, bool)> {
-    let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-    let mut found: Vec<batch_plan::Run> = Vec::new();
-    loop {
-        let mut page = frontend.visibility().scan(namespace_id, filter, scan.clone(), PAGE_RUNS, deadline).await?;
-        let next: ScanPosition = page.next.take().or(scan.from).unwrap_or_default();
-        found.extend(runs(page).map(target).map(plan::run_of));
-        let fits =
-            found.len() <= RUNS_MAX && found.iter().map(|run| run.business_id.len()).sum::<usize>() <= ID_BYTES_MAX;
-        let is_last = next.slot >= scan.end_slot;
-        if is_last || !fits || Instant::now() >= until {
-            return Ok((found, is_last && fits));
+}
+
+impl Search<'_> {
+    /// Passes the next pages to `take` while it returns `true`, for at most half of the remaining time. Returns whether
+    /// `take` has accepted all matches.
+    async fn read(&mut self, mut take: impl FnMut(Vec<Target>) -> bool) -> Result<bool> {
+        let (visibility, deadline) = (self.frontend.visibility(), self.deadline);
+        let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        while self.scan.from.as_ref().is_none_or(|from| from.slot < self.scan.end_slot) {
+            if Instant::now() >= until {
+                return Ok(false);
+            }
+            let scan = self.scan.clone();
+            let mut page = visibility.scan(self.namespace_id, self.filter, scan, PAGE_RUNS, deadline).await?;
+            self.scan.from = page.next.take().or(self.scan.from.take());
+            if !take(runs(page).map(target).collect()) {
+                return Ok(false);
+            }
         }
-        scan.from = Some(next);
+        Ok(true)
     }
 }

@@ -40,7 +40,6 @@ pub(crate) async fn resume_cluster(
     if request.allow_outbound && !view.is_clone() {
         return Err(reply::invalid_argument("--allow-outbound is only for a cluster that was restored with --clone"));
     }
-    // This comes first, because --force, which the other refusals suggest, also accepts the deletion.
     notes.extend(expired::check(admin, &view, request, deadline).await?);
     match (view.hold().filter(|_| !request.force), &view.cluster.restore) {
         (Some(HoldKind::ReadOnly), _) => {

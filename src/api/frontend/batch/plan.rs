@@ -4,6 +4,9 @@
 //! Temporal's request has no field for a plan, so its JSON form takes the place of the visibility query. No valid query
 //! begins with a brace, so a server that does not know plans rejects it. All jobs thus start through the same RPC, with
 //! its rules for roles, auditing, holds and migrations.
+//!
+//! A plan identifies its runs by their ids, or by *fingerprints* if the ids would take too much space. A run that the
+//! preview did not show has the fingerprint of another with a probability below 1 in 40,000.
 
 use bristlecone_base::proto_json;
 use bristlecone_machine::reply::invalid_argument;
@@ -13,11 +16,17 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::common::v1::reset_options::Target as ResetTarget;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartBatchOperationRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::progress::Target;
 
 /// Maximum number of runs that a plan lists.
 pub const RUNS_MAX: usize = 1_000;
+/// Maximum number of fingerprints in a plan. They take about as much space as the longest list of ids.
+pub const FINGERPRINTS_MAX: usize = 50_000;
+
+/// A hash of the id of a closed run, or of the workflow id of an open run, which its successors share.
+pub type Fingerprint = [u8; 4];
 
 /// Returns the plan in a request, if it has one.
 ///
@@ -31,6 +40,10 @@ pub fn of(request: &StartBatchOperationRequest) -> Result<Option<BatchPlan>, Rej
     let plan: BatchPlan = proto_json::from_slice(request.visibility_query.as_bytes()).map_err(|it| invalid(&it))?;
     if plan.query.is_empty() || plan.runs.len() > RUNS_MAX || plan.runs.iter().any(|run| run.run_id.is_empty()) {
         return Err(invalid(&format!("it needs a query, and can list at most {RUNS_MAX} runs, each with its run id")));
+    }
+    let (fingerprints, rest): (&[Fingerprint], _) = plan.fingerprints.as_chunks();
+    if !rest.is_empty() || fingerprints.len() > FINGERPRINTS_MAX || !fingerprints.is_sorted() {
+        return Err(invalid("`fingerprints` must be those of a preview"));
     }
     let (changes_activities, finds_task) = match &request.operation {
         Some(
@@ -57,4 +70,21 @@ pub fn of(request: &StartBatchOperationRequest) -> Result<Option<BatchPlan>, Rej
 pub fn run_of(target: Target) -> batch_plan::Run {
     let business_id = EntityKind::decode(&target.workflow_id).1.to_owned();
     batch_plan::Run { business_id, run_id: target.run_id, open_since: target.open_since }
+}
+
+/// Returns the fingerprint of an execution that a preview has found.
+pub fn fingerprint(plan: &BatchPlan, target: &Target) -> Fingerprint {
+    hash(plan, if target.open_since.is_some() { &target.workflow_id } else { &target.run_id })
+}
+
+/// Returns whether the plan's fingerprints include an execution. It may have closed since the preview.
+pub fn includes(plan: &BatchPlan, target: &Target) -> bool {
+    let known: &[Fingerprint] = plan.fingerprints.as_chunks().0;
+    known.is_empty()
+        || [&target.workflow_id, &target.run_id].iter().any(|id| known.binary_search(&hash(plan, id)).is_ok())
+}
+
+/// The seed differs between previews, so that ids cannot be chosen to collide.
+fn hash(plan: &BatchPlan, id: &str) -> Fingerprint {
+    (xxh3_64_with_seed(id.as_bytes(), plan.now.cast_unsigned()) as u32).to_be_bytes()
 }

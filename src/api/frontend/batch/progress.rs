@@ -35,11 +35,11 @@ pub struct Progress {
     pub failures: Vec<FailedTarget>,
 }
 
-/// What became of an execution on which the operation did not fail.
+/// The outcome of an operation that did not fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
     Applied,
-    /// By its turn, it had closed, was gone, no longer matched, or had no activity to change.
+    /// The execution was left alone. It had closed, was deleted, no longer matched, or had no activity to change.
     Skipped,
 }
 
@@ -62,6 +62,9 @@ pub struct Cursor {
     pub sort_key: Vec<u8>,
     /// Workflows that started after this time (Unix nanoseconds) are excluded.
     pub started_until: i64,
+    /// How many of the executions found so far count towards the `count_max` of the job's plan.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub planned_count: Option<i64>,
 }
 
 /// An execution to operate on.

@@ -89,10 +89,9 @@ use bristlecone_machine::context::QueueLevels;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_proto::entity::delivery_blocked::Obstacle;
 use bristlecone_proto::entity::{
-    ActivityStarted, Archived, CountWorkflow, DeliveryBlocked, DequeueWorkflow, DescribeProblems, DropReceipt, Input,
-    Origin, OutboxReply, PersistTaskStart, Poll, PurgeEntity, PurgeRun, RetryWorkflowTask, StartActivity,
-    StartWorkflowTask, StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted,
-    WorkflowTaskToken, input, reply,
+    ActivityStarted, Archived, CountWorkflow, DequeueWorkflow, DescribeProblems, DropReceipt, Input, Origin,
+    OutboxReply, PersistTaskStart, Poll, PurgeEntity, PurgeRun, RetryWorkflowTask, StartActivity, StartWorkflowTask,
+    StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
 };
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, Principal, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
@@ -181,8 +180,8 @@ impl Commands {
             "deliver" => self.deliver(),
             "refuse" => {
                 let messages = self.shell.outbox();
-                let refuse = |(sender, sequence, target): &(String, u64, String)| {
-                    print::outcome(&self.shell.refuse(sender, *sequence, target), &mut self.names)
+                let refuse = |(sender, sequence, _): &(String, u64, String)| {
+                    print::outcome(&self.shell.report_blocked(sender, *sequence, Obstacle::Quota), &mut self.names)
                 };
                 messages.iter().map(refuse).collect()
             }
@@ -417,11 +416,8 @@ impl Commands {
     fn blocked(&mut self, line: &Line) -> String {
         let fits = |(_, _, target): &(String, u64, String)| line.value("to").is_none_or(|wanted| wanted == target);
         let (sender, sequence, _) = self.shell.outbox().into_iter().find(fits).expect("a pending message");
-        let run_id = self.shell.entity(&sender).and_then(|entity| Some(entity.sends.get(&sequence)?.run_id.clone()));
         let obstacle = if line.has("quarantine") { Obstacle::Quarantine } else { Obstacle::Quota };
-        let blocked = DeliveryBlocked { sequence, run_id: run_id.unwrap_or_default(), obstacle: obstacle.into() };
-        let outcome = self.shell.send(&sender, of(input::Kind::DeliveryBlocked(blocked)));
-        print::outcome(&outcome, &mut self.names)
+        print::outcome(&self.shell.report_blocked(&sender, sequence, obstacle), &mut self.names)
     }
 
     fn limit(&mut self, line: &Line) -> String {

@@ -27,7 +27,10 @@ use bristlecone_machine::schedule::Missed;
 use bristlecone_machine::{
     Deadlines, Entity, Limits, Namespace, Row, StepContext, UpdateStateChange, check, deadline, step,
 };
-use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, RunHistory, input, reply};
+use bristlecone_proto::entity::delivery_blocked::Obstacle;
+use bristlecone_proto::entity::{
+    DeliveryBlocked, DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, RunHistory, input, reply,
+};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::{Message, record};
@@ -209,10 +212,12 @@ impl Shell {
         outcome
     }
 
-    /// Tells the sender of an outbox message that a quota has refused it.
-    pub fn refuse(&mut self, sender: &str, sequence: u64, target: &str) -> Outcome {
-        use bristlecone_machine::reply::{Cause, caused_by, rejected};
-        self.deliver_reply(sender, sequence, target, rejected(caused_by(Cause::NoRoom, "over the quota")))
+    /// Tells the sender of an outbox message that it cannot be delivered.
+    pub fn report_blocked(&mut self, sender: &str, sequence: u64, obstacle: Obstacle) -> Outcome {
+        let run_id = self.entities[sender].entity.sends.get(&sequence).map(|send| send.run_id.clone());
+        let (run_id, message) = (run_id.unwrap_or_default(), "over the quota".into());
+        let report = DeliveryBlocked { sequence, run_id, obstacle: obstacle.into(), message };
+        self.send(sender, of(input::Kind::DeliveryBlocked(report)))
     }
 
     /// Returns the entity with all of its runs loaded.

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
+use bristlecone_proto::entity::delivery_blocked::Obstacle;
 use bristlecone_proto::entity::{
     ActivityRef, ActivityTaskToken, CancelActivity, CompleteActivity, CompleteWorkflowTask, FailActivity,
     FailWorkflowTask, HeartbeatActivity, OutboxReply, PersistTaskStart, Poll, PurgeRun, Reply, StartActivity,
@@ -176,8 +177,8 @@ impl World {
             Op::Deliver { which } => self.deliver(*which),
             Op::DeliverReply { which } => self.deliver_reply(*which),
             Op::Refuse => {
-                for (sender, sequence, target) in self.deliverable() {
-                    let outcome = self.shell.refuse(&sender, sequence, &target);
+                for (sender, sequence, _) in self.deliverable() {
+                    let outcome = self.shell.report_blocked(&sender, sequence, Obstacle::Quota);
                     self.observe(&sender, &outcome);
                 }
             }

@@ -50,7 +50,7 @@ pub(super) async fn check(
         }
         // A shortened retention that took effect during the stop deletes far more than the stop's length suggests.
         let is_long = is_long_stop(now.saturating_sub(since), &periods) || periods != periods_at(entry, since);
-        let needs_consent = is_long && !request.force && !request.delete_expired;
+        let needs_consent = is_long && !request.delete_expired;
         let limit = deadline.min(began + if needs_consent { CHECK_TIME } else { REPORT_TIME });
         let loss = match Instant::now() < limit {
             true => find_loss(admin, &entry.record.id, &periods, limit).await,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::frontend::batch::progress::{Cursor, Progress, Target};
-use crate::frontend::batch::request;
+use crate::frontend::batch::{plan, request};
 use crate::frontend::{Call, Frontend};
 use bristlecone_engine::routing::VisibilityClient;
 use bristlecone_machine::reply::not_found;
@@ -102,14 +102,25 @@ impl Targets<'_> {
         };
         let mut page = self.scan(filter, from, SLOTS.into(), cursor.started_until).await?;
         let ScanPosition { slot, workflow_id, sort_key } = page.next.take().unwrap_or_default();
-        *cursor = Cursor { slot, workflow_id, sort_key: sort_key.to_vec(), started_until: cursor.started_until };
+        (cursor.slot, cursor.workflow_id, cursor.sort_key) = (slot, workflow_id, sort_key.to_vec());
         next.is_last = slot >= u32::from(SLOTS);
-        next.pending = runs(page).map(target).collect();
-        if let Some(plan) = self.plan.as_ref().filter(|plan| plan.count_max > 0) {
-            let left = usize::try_from(plan.count_max - next.success_count - next.error_count).unwrap_or(0);
-            next.is_last |= next.pending.len() >= left;
-            next.pending.truncate(left);
-        }
+        next.pending = match &self.plan {
+            None => runs(page).map(target).collect(),
+            Some(plan) if !plan.fingerprints.is_empty() || plan.count_max == 0 => {
+                runs(page).map(target).filter(|found| plan::includes(plan, found)).collect()
+            }
+            Some(plan) => {
+                let count = cursor.planned_count.get_or_insert(0);
+                let fits = |run: &Visibility| {
+                    // A deletion also finds the runs that have followed a selected one since the preview.
+                    *count += i64::from(!self.deletes() || start_time(run) <= plan.started_until);
+                    *count <= plan.count_max
+                };
+                let pending = runs(page).take_while(fits).map(target).collect();
+                next.is_last |= *count >= plan.count_max;
+                pending
+            }
+        };
         if next.is_extrapolated {
             // Runs are spread evenly over the slots. The slot of the cursor has been begun.
             let found = next.success_count + next.error_count + i64::try_from(next.pending.len()).unwrap_or(0);

@@ -17,12 +17,11 @@ pub(super) fn check_condition(entity: &Entity, input: &Input, meta: &MetaView) -
     if is_repeated || matches!(input.kind, Some(Kind::Stage(_))) {
         return Ok(());
     }
+    let filter = Filter::from_text(&condition.filter).map_err(|_| reply::not_understood("filter"))?;
+    let matches = |run: &Run| matches_run(&filter, entity, run, meta);
     // The open run and the run that the input names are loaded, if they exist. Any other run can no longer change.
-    if let Some(run) = entity.runs.get(&condition.run_id) {
-        let filter = Filter::from_text(&condition.filter).map_err(|_| reply::not_understood("filter"))?;
-        if !matches_run(&filter, entity, run, meta) {
-            return Err(reply::not_found("the run no longer matches the filter of the batch job"));
-        }
+    if entity.runs.get(&condition.run_id).is_some_and(|run| !matches(run)) {
+        return Err(reply::not_found("the run no longer matches the filter of the batch job"));
     }
     let Some(Kind::Reset(reset)) = &input.kind else { return Ok(()) };
     let base = reset.request.as_ref().and_then(|it| entity.runs.get(&it.workflow_execution.as_ref()?.run_id));
@@ -30,6 +29,9 @@ pub(super) fn check_condition(entity: &Entity, input: &Input, meta: &MetaView) -
     match base.zip(protected) {
         Some((base, open)) if !is_same_workflow(base, open) => {
             Err(reply::not_found("the workflow id has been reused, and a reset would terminate the new workflow"))
+        }
+        Some((_, open)) if !matches(open) => {
+            Err(reply::not_found("a reset would terminate a later run that does not match the filter of the batch job"))
         }
         _ => Ok(()),
     }

@@ -1,6 +1,6 @@
 //! Classifies steps by what they add to the disks, for `shard::quotas`.
 
-use bristlecone_machine::input::{Class, Properties};
+use bristlecone_machine::input::{Class, Properties, Writer};
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_machine::{Row, Run, Step, Usage};
 use bristlecone_proto::Message;
@@ -21,9 +21,8 @@ pub fn change(step: &Step) -> Usage {
 }
 
 /// Returns the kind of work that a step of `bytes` is, and the usage that it needs room for. Returns `None` if it is
-/// always accepted. A step that stages a part of a run needs room for the rest too.
-pub fn demand(input: &Input, step: &Step, bytes: usize) -> Option<(Work, Usage)> {
-    let change = change(step);
+/// always accepted. A step that stages a part of a run needs room for the rest too. `change` is the step's [`change`].
+pub fn demand(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<(Work, Usage)> {
     match rest_of_staged_run(input, step) {
         Some(rest) => Some((Work::New, change + rest)),
         None => Some((work(input, step, change, bytes)?, change)),
@@ -74,8 +73,15 @@ fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work>
         _ if !properties.can_be_rejected() => is_from_workflow.then_some(Work::Running),
         _ if creates && properties.class == Class::StartsRun => Some(Work::New),
         Kind::Signal(_) | Kind::SignalWithStart(_) if !is_small && !is_from_workflow => Some(Work::New),
+        // Such as the update of a schedule, or a cancellation with a long reason.
+        _ if properties.writer == Writer::Operator && !is_from_workflow && adds_much(input, change) => Some(Work::New),
         _ => Some(Work::Running),
     }
+}
+
+/// Returns whether a step stores much, and its input is the cause.
+fn adds_much(input: &Input, change: Usage) -> bool {
+    change.stored_bytes > SMALL_BYTES as i64 && input.encoded_len() > SMALL_BYTES
 }
 
 fn is_batch_job(step: &Step) -> bool {

@@ -86,7 +86,7 @@ impl Stepper<'_> {
                     return Err(Discarded::Failed(error));
                 }
                 let change = growth::change(&step);
-                if let Some((work, needed)) = growth::demand(input, &step, batch.bytes_len() - start)
+                if let Some((work, needed)) = growth::demand(input, &step, change, batch.bytes_len() - start)
                     && let Err(error) = self.quotas.check(key.namespace_id(), quotas, work, needed)
                 {
                     batch.roll_back(savepoint);

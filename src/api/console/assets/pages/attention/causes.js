@@ -69,6 +69,11 @@ const CAUSES = new Map(Object.entries({
     mark: 'Runs failing', text: () => 'Three runs or more have failed or timed out since one completed.',
     run: 'failed', remedy: 'Fix the workflow, and then backfill the times that need a run.',
   },
+  ScheduleRunsReplaced: {
+    mark: 'Runs replaced',
+    text: () => 'The overlap policy has ended three runs or more since one completed by itself.',
+    run: 'open', remedy: 'Fix the workflow. If every run takes this long, change the spec or the overlap policy.',
+  },
   ScheduleSkipping: {
     mark: 'Skipping', text: () => 'Three actions or more in a row were skipped, because an earlier run is still open.',
     run: 'open', remedy: 'Fix or end that run.',

@@ -40,7 +40,8 @@ export async function queuesWithoutWorker(namespace, signal) {
 async function groupOf(namespace, { name, kind, total, versions = {} }, signal) {
   const { prefix, type, tasks } = /** @type {Kind} */ (KINDS.get(kind));
   const isActivity = prefix === 'Activity';
-  const unpolled = Object.entries(versions).filter(([, load]) => load.backlogCount > 0 && !load.pollers);
+  const unpolled = Object.entries(versions)
+    .filter(([, load]) => load.backlogCount > 0 && !load.pollers && !load.hasSilentAttempts);
   const group = {
     section: 'workers', mark: 'No worker', queue: name, activityQueue: isActivity ? name : undefined,
     actions: isActivity ? ['move', 'terminate'] : ['terminate'],

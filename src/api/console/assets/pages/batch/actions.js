@@ -30,7 +30,8 @@ const typeField = (target, types, required = false) => ({
 
 /**
  * The actions by kind and name. `type` is a `BatchOperationType`, and `closedToo` marks those that the server also
- * applies to closed runs. `fields` gets the result of `suggest`, and `options` returns further fields of the `BatchPlan`.
+ * applies to closed runs. `fields` gets the result of `suggest`, and `options` returns further fields of the
+ * `BatchPlan`.
  */
 export const ACTIONS = {
   workflows: {
@@ -232,7 +233,8 @@ function previewView(namespace, { kind, query }, { closedToo, danger, text }, pr
   if (isLowerBound) ids.push('and more, too many to count');
   else if (count > ids.length) ids.push(`and ${formatCount(count - ids.length)} more`);
   const isAll = Boolean(plan && isEverything);
-  const bound = plan?.runs ? 'Only these are affected, and only if they still match at their turn.'
+  const bound = plan?.runs || plan?.fingerprints
+    ? 'Only these are affected, and only if they still match at their turn.'
     : `The job searches as it proceeds, so it may include ${many} that exist now and begin to match later.`;
   return h('div', { class: 'stack' },
     h('div', { role: 'status' }, notice(danger && plan ? (isAll ? 'danger' : 'warning') : 'info',

@@ -12,7 +12,8 @@ const DISPATCH_SLOW_MS = 10_000;
 
 /** Why the state of a queue can be unknown. */
 export const UNKNOWN_WORKERS =
-  'A busy worker reports only once a minute, so this takes up to 90 seconds after a node has restarted or failed.';
+  'A worker that is busy does not poll. The answer is known 90 seconds after a node has restarted or failed. With ' +
+  'an older SDK, it is known when the running activities end or time out.';
 
 /**
  * @typedef {object} Task
