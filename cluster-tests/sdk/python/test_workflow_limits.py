@@ -278,6 +278,10 @@ async def test_a_key_with_room_begins_however_many_keys_are_at_their_limit():
         await until(lambda: shop.are_waiting(""))
 
 
+if IS_FULL:
+    test_a_key_with_room_begins_however_many_keys_are_at_their_limit.timeout_seconds = 1_800
+
+
 async def test_runs_that_began_earlier_are_counted_and_never_interrupted(shop):
     await shop.start("a", "b", "c")
     await shop.expect("a b c", "")
