@@ -157,16 +157,18 @@ impl Session<'_> {
             let (mut state, mut unpaused) = (state_of(&description), description.clone());
             let notes_now = if state.paused { String::new() } else { state.notes.clone() };
             if let Some(processed) = undo_pause(&mut unpaused) {
-                let keeps_jitter = jitter(&description) == 0 || source.scheduler(id).await?.is_none();
-                removed_jitter = if keeps_jitter { 0 } else { jitter(&description) };
+                // Unlike a patch, an update records its time, which `last_missed` needs to count actions exactly.
+                let uses_update =
+                    (jitter(&description) > 0 || state.limited_actions) && source.scheduler(id).await?.is_some();
+                removed_jitter = if uses_update { jitter(&description) } else { 0 };
                 // Only the resumed schedule shows where the missed times end.
                 let times = [first_missed(&source, id, &description, processed).await?, self.ctx.clock.wall()];
                 let unpause = notes(RESUMING, times, removed_jitter, &state_of(&unpaused).notes);
-                if removed_jitter == 0 {
-                    self.patch(&source, id, &description, SchedulePatch { unpause, ..Default::default() }).await?;
-                } else {
+                if uses_update {
                     (state.paused, state.notes) = (false, unpause);
                     self.update(&source, id, description, state, Some(0)).await?;
+                } else {
+                    self.patch(&source, id, &description, SchedulePatch { unpause, ..Default::default() }).await?;
                 }
             } else if let Some(([first, resumed], jitter, former)) = parse_notes(RESUMING, &notes_now) {
                 removed_jitter = jitter;
@@ -330,7 +332,11 @@ fn last_missed(description: &DescribeScheduleResponse, first: UnixNanos, resumed
     let is_regular = |time: UnixNanos| is_of_spec(time) || (jitter(description) > 0 && time > resumed);
     let since: Vec<UnixNanos> = recent.filter(|time| *time >= first && is_regular(*time)).collect();
     let next = since.iter().copied().chain(info.future_action_times.first().map(nanos)).min();
-    next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS)
+    let last = next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS);
+    // An action that waits, as for Temporal's rate limit, is neither recent nor in the future. But the schedule takes
+    // all times after the update that resumed it.
+    let updated = info.update_time.as_ref().map(nanos).filter(|time| *time >= resumed && jitter(description) == 0);
+    updated.map_or(last, |updated| updated.min(last))
 }
 
 /// Returns whether a time can come from a spec. Without jitter those are whole seconds, unlike the times of triggers.
@@ -446,6 +452,16 @@ mod tests {
         assert_eq!(pause_notes(&described(state.clone()), SECOND), None);
         assert_eq!(undo_cutover_pause(&mut state), None);
         assert!(state.paused);
+    }
+
+    #[test]
+    fn an_action_that_waits_after_the_resumption_is_not_missed() {
+        // The schedule runs every second. It was resumed during second 58, and has not started the action of 59 yet.
+        let (mut description, resumed) = (described(ScheduleState::default()), 58 * SECOND + NANOS_PER_MS);
+        for (updated, last_second) in [(resumed + NANOS_PER_MS, 58), (55 * SECOND, 59), (70 * SECOND, 59)] {
+            description.info.as_mut().unwrap().update_time = Some(timestamp(updated));
+            assert_eq!(last_missed(&description, 50 * SECOND, resumed) / SECOND, last_second);
+        }
     }
 
     #[test]
