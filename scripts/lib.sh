@@ -19,6 +19,10 @@ cluster_dir=${BRISTLECONE_CLUSTER_DIR:-$root/.cluster}
 certs_dir=$cluster_dir/certs
 first_port=${BRISTLECONE_FIRST_PORT:-7233}
 
+# Trades memory for the CPU time of Go's compiler, and of the Go programs that tests run, such as Temporal. Benchmarks
+# keep Go's default.
+use_fast_go_gc() { export GOGC=${GOGC:-400}; }
+
 say() { printf '%s\n' "$*" >&2; }
 die() {
   say "$(basename "$0"): $*"

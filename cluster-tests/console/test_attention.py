@@ -316,28 +316,34 @@ def test_failing_schedules_are_listed_and_marked(cluster, page, screenshot):
     create("skipping")
     patch("skipping", triggerImmediately={})
 
-    def info():
-        return cluster.rpc("DescribeSchedule", namespace=namespace, scheduleId="skipping")["info"]
+    def info(name):
+        return cluster.rpc("DescribeSchedule", namespace=namespace, scheduleId=name)["info"]
 
-    eventually(lambda: info().get("runningWorkflows"), "a run")
+    eventually(lambda: info("skipping").get("runningWorkflows"), "a run")
     backfill("skipping", "SKIP")
-    eventually(lambda: stuck() == ["cautious", "failing", "rejected", "skipping"], "the failing schedules")
+    create("replacing")
+    for hour in range(4):
+        times = {"startTime": f"2020-01-01T0{hour}:30:00Z", "endTime": f"2020-01-01T0{hour + 1}:30:00Z"}
+        patch("replacing", backfillRequest=[times | {"overlapPolicy": "SCHEDULE_OVERLAP_POLICY_TERMINATE_OTHER"}])
+        eventually(lambda hour=hour: info("replacing").get("actionCount") == str(hour + 1), "the next run")
+    eventually(lambda: stuck() == ["cautious", "failing", "rejected", "replacing", "skipping"], "the failing schedules")
 
     page.goto(f"/namespaces/{namespace}/attention")
     causes = {"failing": "have failed", "rejected": "already running", "cautious": "paused it", "skipping": "skipped"}
+    causes["replacing"] = "overlap policy has ended"
     for name, text in causes.items():
         expect(rows(page).filter(has=link(page, name))).to_contain_text(text)
     assert_fits(page)
     screenshot("attention-schedules")
     go_to(page, "Schedules")
     expect(heading(page)).to_have_text("Schedules")
-    expect(rows(page)).to_have_count(5)
-    expect(page.locator(".stuck")).to_have_count(4)
+    expect(rows(page)).to_have_count(6)
+    expect(page.locator(".stuck")).to_have_count(5)
     screenshot("schedules-stuck")
 
     patch("failing", pause="we know")
     patch("cautious", unpause="fixed")
-    assert stuck() == ["rejected", "skipping"]
+    assert stuck() == ["rejected", "replacing", "skipping"]
 
 
 def test_paused_and_standalone_activities_have_groups(cluster, client, page):

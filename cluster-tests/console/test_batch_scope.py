@@ -196,6 +196,7 @@ def test_under_a_ramp_a_group_has_only_the_runs_of_the_version_without_a_worker(
     shop.start(ramped[1])
     go_to(page, "Needs attention")
     button(page, "End the ramp").click()
+    screenshots("end-the-ramp")
     submit(page, "End the ramp")
     eventually(lambda: backlogs() == [healthy + 2, 0], "the end of the ramp")
 
@@ -259,6 +260,19 @@ def test_a_reset_spares_the_workflow_that_has_reused_an_id(shop):
     assert shop.ids("WorkflowType = 'Order' AND ExecutionStatus = 'Running'") == ["free"]
     with pytest.raises(RpcError, match="needs a reset"):
         shop.start_job(plan | {"resetBeforeActivity": "charge"}, **TERMINATE)
+
+
+def test_a_reset_without_a_preview_spares_open_runs_that_do_not_match(shop):
+    for name in ("free", "reused"):
+        shop.start(name)
+        shop.complete_task()
+        shop.terminate(name)
+    shop.start("continued")
+    shop.complete_task(continue_as("Other"))
+    shop.start("reused", kind="Other")
+    assert shop.run_job("WorkflowType = 'Order'", resetOperation={"options": {"firstWorkflowTask": {}}}) == "COMPLETED"
+    assert shop.ids("WorkflowType = 'Other' AND ExecutionStatus = 'Running'") == ["continued", "reused"]
+    assert shop.ids("WorkflowType = 'Order' AND ExecutionStatus = 'Running'") == ["free"]
 
 
 def test_a_plan_that_cannot_list_its_runs_is_bounded_by_their_count_and_start(shop):
@@ -391,6 +405,16 @@ def test_a_failed_read_is_not_shown_as_an_absence(shop, page, screenshots):
     for name in ("Usage", "Migration"):
         expect(region(page, name)).to_contain_text("could not be read")
     screenshots("namespace-unreadable")
+
+
+def test_an_abort_shows_the_copy_that_it_deletes(shop, page, screenshots):
+    shop.start("order-1", "order-2")
+    status = {"namespace": shop.name, "summary": "Copying.", "migration": {"phase": "PHASE_COPYING"}}
+    page.route("**/ListMigrations", lambda route: route.fulfill(json={"migrations": [status]}))
+    page.goto(f"/namespaces/{shop.name}")
+    button(page, "Abort").click()
+    expect(page.get_by_role("dialog")).to_contain_text(re.compile(f"namespace {shop.name}.* 2 runs.*order-"))
+    screenshots("migration-abort")
 
 
 def test_the_cli_shows_a_namespace_before_it_stops_or_deletes_it(shop):

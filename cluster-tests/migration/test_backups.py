@@ -137,5 +137,5 @@ async def test_a_ninth_namespace_must_wait(start_node, temporal):
     for migrate in first:
         await migrate.start()
     assert "which is the limit" in await ninth.start(succeeds=False)
-    await first[0]("abort")
+    await first[0]("abort", "--yes")
     await ninth.start()

@@ -378,7 +378,9 @@ async def test_schedules_and_restores_wait_for_an_export(cluster, temporal, tmp_
     await asyncio.sleep(3)
     started = [it async for it in here.list_workflows() if it.start_time.timestamp() > began]
     assert len(started) <= 1
-    await asyncio.to_thread(cluster.migrate, "abort", name)
+    shown = await asyncio.to_thread(cluster.migrate, "abort", name, succeeds=False)
+    assert "runs, such as" in shown and "add --yes" in shown
+    await asyncio.to_thread(cluster.migrate, "abort", name, "--yes")
     await exporting
 
     await ran_every_second_once(here, "tick")

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import shutil
 import time
 from datetime import timedelta
@@ -234,11 +235,14 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
     for name in states:
         await source.get_schedule_handle(name).delete()
 
-    assert (await migrate("abort"))["phase"] == "forwarding"
+    shown = await migrate("abort", succeeds=False)
+    assert re.search(rf'namespace {namespace}\. .* has \d+ runs?, .*".*add --yes', shown, re.DOTALL), shown
+    assert (await migrate("status"))["phase"] == "copying"
+    assert (await migrate("abort", "--yes"))["phase"] == "forwarding"
     await client.get_workflow_handle("open").signal("add", "still forwarded")
     assert len((await source.get_workflow_handle("open").fetch_history()).events) == 3
     assert (await migrate.start("--wait"))["runs_copied"] > 0
-    await migrate("abort")
+    await migrate("abort", "--yes")
     await migrate("abort", "--stop-forwarding", "--yes")
     with pytest.raises(RPCError) as error:
         await client.get_workflow_handle("open").signal("add", "refused")
@@ -320,7 +324,7 @@ async def test_a_copy_that_differs_is_reported_and_made_again(cluster, temporal,
         output = await migrate("verify", succeeds=False)
         assert "1 different" in output and "workflow order: event 3" in output
         assert (await migrate("verify"))["verification"]["runs_equal"] == 1
-        await migrate("abort")
+        await migrate("abort", "--yes")
 
 
 @pytest.mark.long
@@ -334,7 +338,7 @@ async def test_copying_keeps_to_its_rate(cluster, temporal, namespace, migrate):
         assert (await migrate.start("--wait", via=counting, rate=10))["runs_copied"] == 50
         # The limiter starts with one second's calls, and the command makes a few by itself.
         assert 100 <= len(counting.calls) <= 10 * (time.monotonic() - began + 2)
-        await migrate("abort")
+        await migrate("abort", "--yes")
 
 
 async def test_only_an_empty_namespace_is_replaced(cluster, temporal, namespace, migrate):
@@ -351,7 +355,7 @@ async def test_only_an_empty_namespace_is_replaced(cluster, temporal, namespace,
     original = json.loads(temporal.temporal("operator", "namespace", "describe", "-n", namespace, "-o", "json"))
     described = cluster.rpc("DescribeNamespace", namespace=namespace)
     assert described["namespaceInfo"]["id"] == original["namespaceInfo"]["id"]
-    await migrate("abort")
+    await migrate("abort", "--yes")
 
 
 @pytest.mark.long

@@ -143,7 +143,7 @@ async def test_calls_of_every_transport_are_forwarded_and_waits_outlast_a_broken
         await asyncio.to_thread(cluster.temporal, *command)
         assert "Shelf" in temporal.temporal("operator", "search-attribute", "list", "-n", namespace)
 
-        await migrate(cluster, "abort", namespace)
+        await migrate(cluster, "abort", namespace, "--yes")
         await large.terminate()
         assert (await direct.get_workflow_handle("large").describe()).status == WorkflowExecutionStatus.TERMINATED
         await migrate(cluster, "abort", namespace, "--stop-forwarding", "--yes")
@@ -180,7 +180,7 @@ async def test_forwarded_calls_pass_this_clusters_checks_first(cluster, temporal
     limit = {"frontend.namespaceRPS": [{"value": 1, "constraints": {"namespace": namespace}}]}
     cluster.dynamic_config.write_text(json.dumps(limit))
     await until(is_limited, "the rate limit")
-    await migrate(cluster, "abort", namespace)
+    await migrate(cluster, "abort", namespace, "--yes")
 
 
 async def test_temporal_gets_the_migrations_key_and_nothing_from_a_held_cluster(cluster, temporal, namespace):
@@ -207,7 +207,7 @@ async def test_temporal_gets_the_migrations_key_and_nothing_from_a_held_cluster(
         finally:
             await asyncio.to_thread(cluster.cli, "cluster", "resume")
         await count()
-        await migrate(cluster, "abort", namespace)
+        await migrate(cluster, "abort", namespace, "--yes")
 
     headers = {"Authorization": f"Bearer {cluster.admin_key}"}
     scrape = urllib.request.Request(f"https://{cluster.address(1, 'metrics')}/metrics", headers=headers)

@@ -14,7 +14,7 @@ def test_this_cluster_is_not_taken_for_temporal(cluster, temporal, namespace):
         assert "that server is Bristlecone" in cluster.migrate(command, namespace, *ours, *flags, succeeds=False)
     assert "that server is Bristlecone" in cluster.migrate("export", "default", *ours, succeeds=False)
     assert f"Temporal at {temporal.address} owns" in cluster.migrate("export", namespace, theirs, succeeds=False)
-    cluster.migrate("abort", namespace)
+    cluster.migrate("abort", namespace, "--yes")
 
 
 def test_temporals_system_namespace_is_refused(cluster, temporal):

@@ -95,7 +95,7 @@ def test_the_cli_shows_what_a_shorter_retention_deletes_and_asks(node):
         for part in namespace, "from 90d", "applies to: 2", f"permanently: {deleted}", "order-1", "--yes":
             assert part in refusal
     assert retention("describe") == before
-    retention("unset", "terminated", "--force")
+    retention("unset", "terminated", "--yes")
     eventually(lambda: node.count(namespace) == 1, "the deletion")
 
 
@@ -226,7 +226,7 @@ def test_a_restored_cluster_asks_about_expired_runs_and_continues_the_backups(no
     with Node(key_file=key_file) as source:
         source.close_runs("default", "order-1", "order-2")
         source.cli("cluster", "hold")
-        source.cli("retention", "set", "terminated=1s", "--force")
+        source.cli("retention", "set", "terminated=1s", "--yes")
         settings = source.json("backup", "schedule", f"--to={uri}", "--continuous", "--keep=7d")
         source.backup_status(lambda status: status["newest_point"])
         source_id = source.status()["cluster_id"]

@@ -31,6 +31,7 @@ use super::{Error, PointRef, Progress, ReadLimits, ReadPositions, Repository};
 /// How long a base without points must have been idle to count as abandoned, once a later one has started.
 const ABANDONED_AFTER: UnixNanos = 3_600 * 1_000_000_000;
 const CONCURRENT_DELETES: usize = 16;
+const SAMPLE_POINTS: usize = 5;
 
 /// The options of a prune.
 #[derive(Debug, Clone, Copy)]
@@ -50,6 +51,8 @@ pub struct PruneOptions {
 pub struct Pruned {
     /// The number of points.
     pub points: u64,
+    /// The oldest few of those points, and the newest.
+    pub sample: Vec<PointRef>,
     /// The number of bases, including abandoned ones.
     pub bases: u64,
     /// The number of objects of all kinds.
@@ -224,11 +227,17 @@ impl Repository {
 
 impl Pruner<'_> {
     async fn delete_points(&mut self, cutoff: UnixNanos) -> Result<(), Error> {
+        let mut sample = Vec::new();
         let expired = (self.repository.objects(names::POINTS, None))
-            .try_filter_map(|object| ready(Ok(PointRef::parse(&object.key).map(|point| (point.time, object)))))
-            .try_take_while(move |(time, _)| ready(Ok(*time < cutoff)))
-            .map_ok(|(_, object)| object);
+            .try_filter_map(|object| ready(Ok(PointRef::parse(&object.key).map(|point| (point, object)))))
+            .try_take_while(move |(point, _)| ready(Ok(point.time < cutoff)))
+            .map_ok(|(point, object)| {
+                sample.truncate(SAMPLE_POINTS - 1);
+                sample.push(point);
+                object
+            });
         self.pruned.points = self.delete(expired.boxed()).await?;
+        self.pruned.sample = sample;
         Ok(())
     }
 
@@ -267,7 +276,7 @@ impl Pruner<'_> {
     }
 
     /// Deletes `objects`, and returns their number.
-    async fn delete(&mut self, objects: BoxStream<'static, Result<Object, Error>>) -> Result<u64, Error> {
+    async fn delete(&mut self, objects: BoxStream<'_, Result<Object, Error>>) -> Result<u64, Error> {
         let store = (!self.options.dry_run).then(|| self.repository.store.clone());
         let deletes = objects.map_ok(move |object| {
             let store = store.clone();

@@ -47,9 +47,8 @@ pub(super) enum Command {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ChangeArgs {
-    /// Do not ask before shortening the retention of closed runs. Required for that without a terminal.
-    #[arg(long, short, alias = "force")]
-    yes: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     #[command(flatten)]
     scope: Scope,
 }
@@ -131,13 +130,14 @@ async fn set(args: &ChangeArgs, data: BTreeMap<String, String>, default: Option<
 
 /// Shows what a change deletes. If that is nothing or the user accepts it, makes the change without a grace period.
 async fn apply(
-    ChangeArgs { yes, scope }: &ChangeArgs,
+    args: &ChangeArgs,
     request: PreviewRetentionRequest,
     change: Option<UpdateNamespaceRequest>,
 ) -> anyhow::Result<()> {
+    let scope = &args.scope;
     let PreviewRetentionResponse { loss, confirmation, .. } = preview(scope, request).await?;
     if let Some(loss) = loss.filter(|loss| loss.closed_runs != Some(0)) {
-        Confirmation { yes: *yes }.ask(describe_loss(&scope.namespace()?, &loss)).await?;
+        args.confirmation.ask(describe_loss(&scope.namespace()?, &loss)).await?;
     }
     if let Some(change) = change {
         update(scope, change).await?;

@@ -25,6 +25,7 @@ pub(crate) mod options;
 mod respond;
 mod retry;
 pub mod rules;
+pub(crate) mod silent;
 pub mod standalone;
 mod start;
 mod timeout;

@@ -99,6 +99,11 @@ pub trait NamespaceLookup: core::fmt::Debug {
         false
     }
 
+    /// Returns whether another attempt of this activity task queue and version should get a `busy_version`.
+    fn wants_silent_attempt(&self, _namespace_id: &str, _task_queue: &str, _version: &str) -> bool {
+        false
+    }
+
     /// Returns the record with a namespace's limits on running workflows, if it has any.
     fn workflow_limits(&self, _namespace_id: &str) -> Option<&ConcurrencyLimit> {
         None

@@ -47,11 +47,12 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
 
+pub use activity::silent::PRESENCE_TIME;
 pub use bristlecone_proto::entity::{Input, Reply};
 pub use context::{ArchiveParts, Limits, Namespace, StepContext};
 pub use entity::check::{Violation, check};
 pub use entity::deadline::{Deadlines, deadline};
-pub use entity::outbox::{is_newly_blocked, needs_redelivery};
+pub use entity::outbox::{is_newly_blocked, needs_operator, needs_redelivery};
 pub use entity::row::Row;
 pub use entity::soft_started::SoftStartedTask;
 pub use entity::tasks::{of_event as waiting_task, waiting as waiting_tasks};

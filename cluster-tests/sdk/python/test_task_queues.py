@@ -62,12 +62,13 @@ async def backlog(api, queue, **fields):
     return int(described["stats"].get("approximate_backlog_count", 0))
 
 
-async def schedule_activities(api, workflow_id, queue, count, **attributes):
+async def schedule_activities(api, workflow_id, queue, count, worker_key="", **attributes):
     """Starts a workflow that sends activities to `queue`."""
     await api.call("start_workflow_execution", **api.start_fields(workflow_id, workflow_id))
     while not (task := await api.call("poll_workflow_task_queue", task_queue={"name": workflow_id})).get("task_token"):
         pass
-    attributes |= {"activity_type": {"name": "a"}, "task_queue": {"name": queue}, "start_to_close_timeout": "60s"}
+    attributes |= {"activity_type": {"name": "a"}, "task_queue": {"name": queue}}
+    attributes.setdefault("start_to_close_timeout", "60s")
     commands = [
         {
             "command_type": "COMMAND_TYPE_SCHEDULE_ACTIVITY_TASK",
@@ -75,7 +76,8 @@ async def schedule_activities(api, workflow_id, queue, count, **attributes):
         }
         for number in range(count)
     ]
-    await api.call("respond_workflow_task_completed", task_token=task["task_token"], commands=commands)
+    completion = {"task_token": task["task_token"], "commands": commands, "worker_instance_key": worker_key}
+    await api.call("respond_workflow_task_completed", **completion)
 
 
 @before_restarts
@@ -168,6 +170,31 @@ async def test_each_version_has_exactly_its_own_backlog_under_a_ramp(client, nam
     assert (await states(name))["", "workflow"][0] == "no-worker"
     await api.ramp("", 0, ignore_missing_task_queues=True)
     await until_equal(backlogs, [ramped, 0, 0])
+
+
+@pytest.mark.parametrize("accepts_heartbeats", [True, False])
+async def test_a_worker_with_a_long_attempt_is_missing_only_if_its_heartbeats_would_show_it(accepts_heartbeats):
+    setting = f"frontend.WorkerHeartbeatsEnabled={json.dumps(accepts_heartbeats)}"
+    async with server(setting, "frontend.enableCancelWorkerPollsOnShutdown=true") as (client, _):
+        api, long = Api(client, "q"), {"start_to_close_timeout": "3600s"}
+        expected = dict.fromkeys(["polled", "eager", "short-raised"], "unknown") | {"short": "no-worker"}
+        expected |= dict.fromkeys(["polled-known", "eager-known"], "no-worker" if accepts_heartbeats else "unknown")
+        for case in expected:
+            queue, worker = f"q/{case}", {"worker_instance_key": case}
+            if "known" in case:
+                await api.call("record_worker_heartbeat", worker_heartbeat=[worker])
+            options = {"request_eager_execution": "eager" in case} | ({} if "short" in case else long)
+            await schedule_activities(api, case, queue, 1, worker_key=case, **options)
+            if "eager" not in case:
+                await api.call("poll_activity_task_queue", task_queue={"name": queue}, identity=case, **worker)
+                # The broker forgets the poll at once, instead of after 90 s.
+                await api.call("shutdown_worker", task_queue=queue, sticky_task_queue="s", identity=case, **worker)
+            if "raised" in case:
+                change = {"activity_options": long, "update_mask": "startToCloseTimeout"}
+                await api.call("update_activity_options", execution={"workflow_id": case}, id="0", **change)
+            await schedule_activities(api, f"waiting-{case}", queue, 1)
+        queues = await listed("q/", address=client.service_client.config.target_host)
+        assert {case: queue["state"] for (case, _), queue in queues.items()} == expected
 
 
 @pytest.mark.long

@@ -52,7 +52,9 @@ async fn backups_are_listed_verified_and_pruned() {
     assert_eq!(json(&backups.run(&["prune", "--keep", "7d", "--yes", "-o", "json"]), 0)["points"], 0);
     let before = backups.files("");
     assert!(assert_success(&backups.run(&["prune", "--keep", "0s", "--dry-run"])).contains("Would delete"));
-    assert_error(&backups.run(&["prune", "--keep", "0s"]), "add --yes");
+    let unconfirmed = backups.run(&["prune", "--keep", "0s"]);
+    assert_error(&unconfirmed, "add --yes");
+    assert_error(&unconfirmed, &format!("  {first_id}, from "));
     assert_eq!(backups.files(""), before);
     let pruned = json(&backups.run(&["prune", "--keep", "0s", "--yes", "-o", "json"]), 0);
     assert_eq!(pruned["oldest_kept"], newest_id, "{pruned}");

@@ -205,6 +205,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_ballast_takes_at_most_a_sixteenth_of_the_disk_and_4_gib() {
+        let size = |total, store_needs| ballast_bytes(Space { total, free: total }, store_needs);
+        assert_eq!(size(512 * MIB, 0), 32 * MIB);
+        assert_eq!(size(16 << 30, 8 << 30), 1 << 30);
+        assert_eq!(size(1 << 40, 8 << 30), 4 << 30);
+    }
+
+    #[test]
     fn the_ballast_makes_room_for_a_flush_and_a_compaction() {
         let (vfs, dir) = (ModelVfs::volatile(), Path::new("/data"));
         vfs.set_capacity(4 << 30);

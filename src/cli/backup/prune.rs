@@ -66,6 +66,7 @@ fn to_json(pruned: &Pruned, dry_run: bool) -> Value {
     json!({
         "dry_run": dry_run,
         "points": pruned.points,
+        "sample": pruned.sample.iter().map(|point| &point.id).collect::<Vec<_>>(),
         "bases": pruned.bases,
         "objects": pruned.objects,
         "bytes": pruned.bytes,
@@ -78,6 +79,11 @@ fn to_text(pruned: &Pruned, dry_run: bool) -> String {
     let Pruned { points, bases, objects, bytes, .. } = pruned;
     let (verb, size) = (if dry_run { "Would delete" } else { "Deleted" }, HumanBytes(*bytes));
     let mut lines = vec![format!("{verb} {points} restore points and {bases} bases: {objects} objects, {size}.")];
+    lines.extend(pruned.sample.iter().map(|point| format!("  {}, from {}", point.id, format_time(point.time))));
+    let omitted = points.saturating_sub(pruned.sample.len() as u64);
+    if omitted > 0 {
+        lines.insert(lines.len() - 1, format!("  ({omitted} more)"));
+    }
     if let Some(point) = &pruned.oldest_kept {
         lines.push(format!("The oldest remaining point is {}, from {}.", point.id, format_time(point.time)));
     }

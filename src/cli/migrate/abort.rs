@@ -1,6 +1,6 @@
 //! `bristlecone migrate abort`: aborts a migration or an export, or stops the migration proxy.
 
-use bristlecone_proto::migration::{AbortMigrationRequest, Migration, Phase};
+use bristlecone_proto::migration::{AbortMigrationRequest, ListMigrationsRequest, Migration, Phase};
 use serde_json::json;
 
 use super::status;
@@ -25,11 +25,9 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let (target, namespace) = (&args.scope.target, args.scope.namespace()?);
-    if args.stop_forwarding {
+    if let Some(deletion) = describe_deletion(&args, &namespace).await? {
         let runs = runs_of_namespace(target, &namespace).await?;
-        args.confirmation
-            .ask(format!("This deletes namespace {namespace} in this cluster, where it has {runs}."))
-            .await?;
+        args.confirmation.ask(format!("{deletion} {runs}.")).await?;
     }
     let request = AbortMigrationRequest { namespace: namespace.clone(), stop_forwarding: args.stop_forwarding };
     let status = call_with_retries(target, async |admin| admin.abort_migration(request.clone()).await).await?;
@@ -45,4 +43,26 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         }
     }
     Ok(Outcome::Done)
+}
+
+/// Says what the command deletes, in a text that ends before the namespace's runs. Returns `None` if that is nothing.
+async fn describe_deletion(args: &Args, namespace: &str) -> anyhow::Result<Option<String>> {
+    if args.stop_forwarding {
+        return Ok(Some(format!("This deletes namespace {namespace} in this cluster, where it has")));
+    }
+    let request = ListMigrationsRequest { namespace: namespace.to_owned() };
+    let mut listed =
+        call_with_retries(&args.scope.target, async |admin| admin.list_migrations(request.clone()).await).await?;
+    let migration = listed.migrations.pop().and_then(|status| status.migration).unwrap_or_default();
+    Ok(if migration.phase().is_importing() {
+        Some(format!("Temporal keeps namespace {namespace}. This deletes its copy in this cluster, which has"))
+    } else if migration.phase().is_exporting() {
+        let copy = &migration.remote_namespace;
+        Some(format!(
+            "This deletes the copy {copy} in Temporal, if open runs have been copied. This cluster keeps namespace \
+             {namespace}, which has"
+        ))
+    } else {
+        None
+    })
 }

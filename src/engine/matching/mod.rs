@@ -59,7 +59,6 @@ pub use listing::{Listing, sum_of_loads};
 pub use local_shards::LocalShards;
 pub use nexus::{NexusTask, PendingNexusTask};
 pub use polls::{Delivered, Parked};
-pub(crate) use workers::PRESENCE_TIME;
 pub use workers::WorkerRegistry;
 
 use bristlecone_base::in_flight::{InFlight, Operation};

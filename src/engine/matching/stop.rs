@@ -18,6 +18,7 @@ use std::time::Duration;
 use bristlecone_base::in_flight::wait_until;
 use bristlecone_base::members::ask_members;
 use bristlecone_base::node_health::quorum::{Redundancy, is_far_behind};
+use bristlecone_machine::PRESENCE_TIME;
 use bristlecone_proto::node::{Done, StopPhase, request};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_storage::planted;
@@ -148,7 +149,7 @@ impl Queues {
             let changed = members.brokers != brokers;
             let before = std::mem::replace(&mut members.brokers, brokers.clone());
             members.former.extend(before.into_iter().map(|node| (node, Instant::now())));
-            members.former.retain(|node, at| !brokers.contains(node) && at.elapsed() < super::workers::PRESENCE_TIME);
+            members.former.retain(|node, at| !brokers.contains(node) && at.elapsed() < PRESENCE_TIME);
             changed
         };
         if changed {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_base::memory::{self, Account, Charge, Priority, Tenant, weigh};
-use bristlecone_machine::reply;
 use bristlecone_machine::time::{UnixNanos, nanos};
+use bristlecone_machine::{PRESENCE_TIME, reply};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{
     ListWorkersRequest, QueueKey, Request, TaskKind, WorkerList, WorkerShutdown, request, response,
@@ -20,8 +20,6 @@ use tokio::time::Instant;
 use super::Queues;
 use crate::metadata::Meta;
 
-/// A worker counts as present for this long after a poll. A running worker polls or sends a heartbeat every minute.
-pub(crate) const PRESENCE_TIME: Duration = Duration::from_secs(90);
 /// Maximum memory for one heartbeat, in bytes. A heartbeat from an SDK takes a few thousand bytes.
 const HEARTBEAT_BYTES_MAX: usize = 256 << 10;
 /// Minimum interval between sweeps for expired heartbeats.
@@ -91,6 +89,15 @@ impl WorkerRegistry {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether this node has a recent heartbeat of a worker. An SDK sends those on the connection of its polls.
+    pub fn has_heartbeat(&self, namespace_id: &str, instance_key: &str) -> bool {
+        if instance_key.is_empty() {
+            return false;
+        }
+        let key = (namespace_id.to_owned(), instance_key.to_owned());
+        self.known.lock().workers.get(&key).is_some_and(|(at, ..)| at.elapsed() < PRESENCE_TIME)
     }
 
     /// Returns copies of a namespace's heartbeats on this node, charged to the current call.

@@ -186,8 +186,8 @@ impl NamespaceData {
             Err(redirect) => return redirect,
         };
         let held = shard.waiting_queues(selection.clone(), ACTOR_TIMEOUT).await;
-        let (held, attempts) =
-            held.filter(|(it, _)| it.slots.start == asked.start && it.slots.end <= asked.end).unzip();
+        let mut held = held.filter(|it| it.slots.start == asked.start && it.slots.end <= asked.end);
+        let attempts = held.as_mut().map(|held| std::mem::take(&mut held.silent_attempts));
         let mut listing = Listing::new(selection.clone());
         listing.merge(attempts.unwrap_or(QueuePage { lacks_attempts: true, ..QueuePage::default() }));
         let respond = move |page, slots: &Range<Slot>| {

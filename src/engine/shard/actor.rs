@@ -527,9 +527,8 @@ impl Actor {
             self.backlog.on_spill_request(request);
         }
         for (selection, respond) in wanted.lists {
-            let attempts = self.permits.list_silent_attempts(selection.clone());
             // The caller may have stopped waiting.
-            drop(respond.send((self.backlog.list(selection, self.slots.clone()), attempts)));
+            drop(respond.send(self.backlog.list(selection, self.slots.clone(), &self.permits)));
         }
         if !planted!(OfferedOnce) {
             if !wanted.all && wanted.confirmation {

@@ -25,19 +25,27 @@ use bristlecone_raft::Group;
 use bristlecone_storage::planted;
 use bytes::Bytes;
 
+use super::permits::Permits;
+use crate::matching::LimitedQueue;
 use crate::metadata::{Meta, MetaView, endpoints};
 
 /// The metadata for one step. Records whether the step relied on something being absent.
 #[derive(Debug)]
 pub struct Lookup<'a> {
     view: &'a MetaView,
+    permits: Option<&'a Permits>,
     missed: Cell<bool>,
 }
 
 impl<'a> Lookup<'a> {
     /// Wraps `view` for one step.
     pub fn new(view: &'a MetaView) -> Self {
-        Self { view, missed: Cell::new(false) }
+        Self { view, permits: None, missed: Cell::new(false) }
+    }
+
+    /// Lets the step mark silent attempts, until the shard has enough of them.
+    pub(super) fn with_permits(self, permits: &'a Permits) -> Self {
+        Self { permits: Some(permits), ..self }
     }
 
     /// Returns whether the step looked for something that the view lacks.
@@ -95,6 +103,10 @@ impl NamespaceLookup for Lookup<'_> {
         is_json: bool,
     ) -> Result<SignalWithStartWorkflowExecutionRequest, String> {
         proto_json::decode_nested(data, is_json)
+    }
+
+    fn wants_silent_attempt(&self, namespace_id: &str, task_queue: &str, version: &str) -> bool {
+        self.permits.is_some_and(|it| it.wants_silent_attempt(&LimitedQueue::new(namespace_id, task_queue), version))
     }
 
     fn has_dispatch_limit(&self, namespace_id: &str, task_queue: &str) -> bool {

@@ -69,7 +69,7 @@ use bristlecone_machine::input::Properties;
 use bristlecone_proto::entity::{EntityId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
-    AwaitHistory, Claim, ClaimResult, CountPermits, QueueKey, QueuePage, QueueSelection, SpillRequest, Undelivered,
+    AwaitHistory, Claim, ClaimResult, CountPermits, QueueKey, QueueSelection, SpillRequest, Undelivered,
 };
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
@@ -342,11 +342,7 @@ impl Shard {
 
     /// Lists the queues that have waiting tasks in the actor's memory, and those that have attempts on workers without
     /// heartbeats. Returns `None` if no actor responds in `wait`.
-    pub async fn waiting_queues(
-        &self,
-        selection: QueueSelection,
-        wait: Duration,
-    ) -> Option<(WaitingQueues, QueuePage)> {
+    pub async fn waiting_queues(&self, selection: QueueSelection, wait: Duration) -> Option<WaitingQueues> {
         tokio::time::timeout(wait, self.reoffer.request_list(selection)).await.ok()?.ok()
     }
 

@@ -12,9 +12,8 @@
 //! A new leader reads the rows in the background. Until it has them all it accepts no count request, and so no ticket.
 //! It only notes the rows that change, and applies those changes again to the result of the read.
 //!
-//! Permit rows also show that a queue's workers may be busy. A worker without a free slot does not poll, and that of
-//! an older SDK sends no heartbeats either. So a few of its long attempts get a permit, even on a queue without a
-//! limit.
+//! Permit rows also show that a queue's workers may be busy. A worker without a free slot does not poll, and may send
+//! no heartbeats either. So a few of its long attempts get a permit, even on a queue without a limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

@@ -563,6 +563,18 @@ mod tests {
         assert_eq!(all.map(&mut accepts), [false, true, false, true, false]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn far_above_a_quota_a_burst_of_eight_children_starts_and_then_one_every_four_seconds() {
+        let (mut shard, quota) =
+            (node().lead(lower(), 1), QuotaSettings { open_runs_max: 1, ..QuotaSettings::default() });
+        shard.finish_read([("a".to_owned(), runs(2))].into());
+        for expected in [8, 1, 1] {
+            let started = (0..20).filter(|_| shard.check("a", quota, Work::Running, runs(1)).is_ok());
+            assert_eq!(started.count(), expected);
+            tokio::time::sleep(Duration::from_secs(4)).await;
+        }
+    }
+
     #[test]
     fn the_largest_namespace_runs_out_of_disk_space_first() {
         let (node, unlimited) = (node(), QuotaSettings::default());

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bristlecone_proto::node::{CountPermits, QueueKey, QueuePage, QueueSelection, SpillRequest};
+use bristlecone_proto::node::{CountPermits, QueueKey, QueueSelection, SpillRequest};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -35,7 +35,7 @@ pub struct Requested {
     /// Spill and recall these flows.
     pub spills: Vec<SpillRequest>,
     /// List these queues. Each node limits the lists that it has in progress.
-    pub lists: Vec<(QueueSelection, oneshot::Sender<(WaitingQueues, QueuePage)>)>,
+    pub lists: Vec<(QueueSelection, oneshot::Sender<WaitingQueues>)>,
 }
 
 impl ReofferRequests {
@@ -88,7 +88,7 @@ impl ReofferRequests {
     }
 
     /// Requests a page of the queues that have waiting tasks. It arrives only while an actor runs.
-    pub fn request_list(&self, selection: QueueSelection) -> oneshot::Receiver<(WaitingQueues, QueuePage)> {
+    pub fn request_list(&self, selection: QueueSelection) -> oneshot::Receiver<WaitingQueues> {
         let ((respond, page), mut requested) = (oneshot::channel(), self.requested.lock());
         requested.lists.retain(|(_, respond)| !respond.is_closed());
         requested.lists.push((selection, respond));

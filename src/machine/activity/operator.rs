@@ -26,7 +26,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     update_activity_options_request,
 };
 
-use super::{is_started, options};
+use super::{is_started, options, silent};
 use crate::budget::MASK_PATHS_MAX;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
@@ -295,12 +295,14 @@ fn is_among(activity: &record::Activity, only: &WaitingActivities) -> bool {
 /// Applies an operator's change to an activity. If the workflow is paused but the activity itself is not paused after
 /// the change, the activity becomes exempt from the workflow's pause.
 fn change(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, change: impl FnOnce(&mut record::Activity)) {
-    let run = draft.run_mut(run_id);
-    let is_run_paused = run.is_paused();
-    if let Some(activity) = run.activities.get_mut(&scheduled_event_id) {
-        change(activity);
-        activity.exempt_from_workflow_pause = is_run_paused && !activity.paused;
-    }
+    silent::around_change(draft, run_id, scheduled_event_id, |draft| {
+        let run = draft.run_mut(run_id);
+        let is_run_paused = run.is_paused();
+        if let Some(activity) = run.activities.get_mut(&scheduled_event_id) {
+            change(activity);
+            activity.exempt_from_workflow_pause = is_run_paused && !activity.paused;
+        }
+    });
 }
 
 fn unpause(activity: &mut record::Activity) {

@@ -166,6 +166,7 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
     if request.request_eager_execution {
         let poll = Poll { request_id: request_id.clone(), identity: request.identity.clone(), ..Poll::default() };
         attempt::mark_started(&mut draft, &run_id, SCHEDULED_EVENT_ID, &poll);
+        super::silent::after_start(&mut draft, &run_id, SCHEDULED_EVENT_ID);
         note_report(&mut draft, &run_id);
     }
     let reply = eager_task(&draft, &run_id, &request_id).unwrap_or_else(|| started(run_id, true));

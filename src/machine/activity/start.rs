@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAtt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::is_started;
-use crate::activity::{rules, standalone};
+use crate::activity::{rules, silent, standalone};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::entity::tasks;
@@ -58,6 +58,9 @@ pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Ste
     standalone::note_poll(&mut draft, run_id, poll);
     if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&id) {
         activity.permit = input.permit.clone().map(Into::into);
+    }
+    if !poll.sends_heartbeats {
+        silent::after_start(&mut draft, run_id, id);
     }
     match started(&draft, run_id, id, None) {
         Some(response) => draft.finish(reply::of(ReplyKind::ActivityStarted(response.into()))),

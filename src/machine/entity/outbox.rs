@@ -132,7 +132,12 @@ pub fn is_newly_blocked(send: &Send, obstacle: Obstacle) -> bool {
     let kind = send.input.as_ref().and_then(|input| input.kind.as_ref());
     send.state() == State::Pending
         && matches!(kind, Some(input::Kind::ScheduledStart(_) | input::Kind::StartChild(_)))
-        && matches!(obstacle, Obstacle::Quota | Obstacle::Quarantine)
+        && needs_operator(obstacle)
+}
+
+/// Returns whether an obstacle usually lasts until an operator removes it.
+pub fn needs_operator(obstacle: Obstacle) -> bool {
+    matches!(obstacle, Obstacle::Quota | Obstacle::Quarantine)
 }
 
 /// Withdraws a start by replacing it with an empty one.

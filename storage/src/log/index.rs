@@ -205,6 +205,10 @@ mod tests {
         };
         let (mut index, mut model) = (Index::default(), BTreeMap::new());
         for step in 0..20_000u32 {
+            // Each step compares all entries, so start again before there are many.
+            if step.is_multiple_of(1_000) {
+                (index, model) = (Index::default(), BTreeMap::new());
+            }
             let bounds = index.bounds();
             assert_eq!(bounds.clone().map(|bounds| bounds.end), model.keys().next_back().map(|last: &u64| last + 1));
             let end = bounds.clone().map_or(10, |bounds| bounds.end);

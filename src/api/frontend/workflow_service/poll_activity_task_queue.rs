@@ -33,6 +33,8 @@ pub async fn handle(
         },
     )?;
     waiting.poll.control_queue = control_queue;
+    waiting.poll.sends_heartbeats =
+        frontend.workers().has_heartbeat(&waiting.namespace.record.id, &waiting.poll.worker_instance_key);
     // Brokers keep the poll, and a client chooses its headers.
     let short = |text: &str| text.chars().take(SDK_CHARS_MAX).collect();
     let (sdk_name, sdk_version) = (short(&call.client_name), short(&call.client_version));

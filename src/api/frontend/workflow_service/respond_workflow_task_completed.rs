@@ -37,6 +37,10 @@ pub async fn handle(
     if !call.supports_eager_activities || frontend.dispatcher().is_member_departing() || is_exporting {
         request.commands.iter_mut().for_each(without_eager_start);
     }
+    // The shard takes an instance key to mean that the worker's heartbeats will show its eager activities.
+    if !frontend.workers().has_heartbeat(&namespace.record.id, &request.worker_instance_key) {
+        request.worker_instance_key.clear();
+    }
     check::annotate_types_in_commands(&mut request.commands, &namespace.record, &frontend.meta());
     if planted!(StartedRewritten)
         && let Some(started) = &mut token.started_event

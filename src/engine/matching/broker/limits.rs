@@ -1,7 +1,7 @@
 //! The brokers' limiters, one for each limited queue that is assigned to this node. See `matching::limiter`.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bristlecone_machine::start_queue::key_max;
@@ -158,15 +158,17 @@ impl Brokers {
         status.running = limiter.used().into();
         status.set_throttle(limiter.queue_throttle());
         status.uncounted_shards = limiter.uncounted_shards();
-        let pools = queue.iter().flat_map(|queue| queue.pools.values());
-        let spilled = limiter.spilled().tasks().map(|(name, _, tasks)| (name, tasks as usize));
-        let tasks = pools.flat_map(|pool| pool.tasks.keys()).chain(spilled);
-        if named.is_empty() && more == 0 && limiter.limit().key_default_max != Some(0) {
-            return LimitStatus { keys_at_limit: keys_at_limit(limiter.limit(), limiter.running()), ..status };
+        let tasks = || {
+            let pools = queue.iter().flat_map(|queue| queue.pools.values());
+            let spilled = limiter.spilled().tasks().map(|(name, _, tasks)| (name, tasks as usize));
+            pools.flat_map(|pool| pool.tasks.keys()).chain(spilled)
+        };
+        status.keys_at_limit = keys_at_limit(limiter.limit(), limiter.running(), tasks().map(|(name, _)| name));
+        if named.is_empty() && more == 0 {
+            return status;
         }
         let mut waiting: BTreeMap<&str, usize> = limiter.keys().map(|name| (name, 0)).collect();
-        tasks.for_each(|(name, tasks)| *waiting.entry(name).or_default() += tasks);
-        status.keys_at_limit = waiting.keys().filter(|name| !limiter.has_room_for(name)).count() as u64;
+        tasks().for_each(|(name, tasks)| *waiting.entry(name).or_default() += tasks);
         let describe = |name: &str| limiter.describe_key(name, waiting.get(name).copied().unwrap_or(0));
         status.keys = named.iter().map(|name| describe(name)).collect();
         if more > 0 {
@@ -179,11 +181,26 @@ impl Brokers {
     }
 }
 
-/// Counts the keys at their limit, given the permits of each key that has any. The gauges need this every second, so
-/// it does not collect the keys. It misses those without permits if the default limit is 0.
-pub(super) fn keys_at_limit<'a>(limit: &ConcurrencyLimit, running: impl Iterator<Item = (&'a str, u32)>) -> u64 {
-    let reached = running.filter(|(key, count)| key_max(limit, key).is_some_and(|max| (1..=*count).contains(&max)));
-    (reached.count() + limit.key_max.values().filter(|max| **max == 0).count()) as u64
+/// Counts the keys at their limit, given the permits of each key that has any. `waiting` may repeat keys. The gauges
+/// need this every second, so it collects only keys with a limit of 0, and reads `waiting` only if that is the default.
+pub(super) fn keys_at_limit<'a>(
+    limit: &'a ConcurrencyLimit,
+    running: impl Iterator<Item = (&'a str, u32)>,
+    waiting: impl Iterator<Item = &'a str>,
+) -> u64 {
+    let others =
+        limit.key_max.keys().map(String::as_str).chain(waiting.take_while(|_| limit.key_default_max == Some(0)));
+    let (mut full, mut stopped) = (0, BTreeSet::new());
+    for (key, count) in running.chain(others.map(|key| (key, 0))) {
+        match key_max(limit, key) {
+            Some(0) => {
+                stopped.insert(key);
+            }
+            Some(max) if count >= max => full += 1,
+            Some(_) | None => {}
+        }
+    }
+    full + stopped.len() as u64
 }
 
 #[cfg(test)]

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bristlecone_machine::PRESENCE_TIME;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::QueueLoad;
 use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::Instant;
 
 use super::{Brokers, IDLE_RETENTION, REGISTRATION_TIME};
-use crate::matching::workers::PRESENCE_TIME;
 use crate::matching::{Listing, sum_of_loads};
 
 impl Brokers {

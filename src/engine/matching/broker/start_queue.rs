@@ -102,32 +102,32 @@ impl Brokers {
             status.set_throttle(if is_full { Throttle::Queue } else { Throttle::None });
         }
         (status.running, status.uncounted_shards) = (running.into(), limiter.uncounted_shards());
-        if request.keys_max == 0 && request.fairness_keys.is_empty() && limit.key_default_max != Some(0) {
-            return LimitStatus { keys_at_limit: keys_at_limit(limit, holders.running(workflow_type)), ..status };
+        let runs = || {
+            let pools = queue.iter().flat_map(|queue| &queue.pools).filter(|(version, _)| includes(version));
+            let held = pools.flat_map(|(_, pool)| pool.tasks.keys()).map(|(name, runs)| (name, runs as u64));
+            let spilled = limiter.spilled().tasks().filter(|(_, version, _)| includes(version));
+            held.chain(spilled.map(|(name, _, runs)| (name, u64::from(runs))))
+        };
+        status.keys_at_limit = keys_at_limit(limit, holders.running(workflow_type), runs().map(|(name, _)| name));
+        if request.keys_max == 0 && request.fairness_keys.is_empty() {
+            return status;
         }
 
         let names =
             holders.running(workflow_type).map(|(name, _)| name).chain(limit.key_max.keys().map(String::as_str));
         let mut waiting: BTreeMap<&str, u64> = names.map(|name| (name, 0)).collect();
-        let pools = queue.iter().flat_map(|queue| &queue.pools).filter(|(version, _)| includes(version));
-        for (name, runs) in pools.flat_map(|(_, pool)| pool.tasks.keys()) {
-            *waiting.entry(name).or_default() += runs as u64;
-        }
-        for (name, _, runs) in limiter.spilled().tasks().filter(|(_, version, _)| includes(version)) {
-            *waiting.entry(name).or_default() += u64::from(runs);
-        }
+        runs().for_each(|(name, runs)| *waiting.entry(name).or_default() += runs);
         let describe = |name: &str| {
             let own = holders.describe_key(workflow_type, limit, name);
             let throttle = if own.throttle() == Throttle::Key { own.throttle } else { status.throttle };
             KeyStatus { waiting: waiting.get(name).copied().unwrap_or(0), throttle, ..own }
         };
         let mut all: Vec<KeyStatus> = waiting.keys().map(|name| describe(name)).collect();
-        let keys_at_limit = all.iter().filter(|key| key.throttle() == Throttle::Key).count() as u64;
         all.retain(|key| request.keys_max > 0 && !request.fairness_keys.contains(&key.fairness_key));
         all.sort_by_key(|key| Reverse((key.throttle() == Throttle::Key, key.waiting, key.running)));
         let named = request.fairness_keys.iter().map(|name| describe(name));
         let keys = named.chain(all.into_iter().take(request.keys_max as usize)).collect();
-        LimitStatus { keys_at_limit, keys, ..status }
+        LimitStatus { keys, ..status }
     }
 }
 

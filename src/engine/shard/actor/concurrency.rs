@@ -1,16 +1,14 @@
 //! Applies concurrency limits to claims, and stores their owners. The rules are in `shard::permits`.
 
 use bristlecone_machine::Row;
-use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::entity::{Input, input};
 use bristlecone_proto::node::CountPermits;
 use bristlecone_proto::record::Permit;
 
 use super::Actor;
-use crate::matching::{LimitedQueue, PRESENCE_TIME};
+use crate::matching::LimitedQueue;
 use crate::put_row::PutRow;
 use crate::shard::EntityKey;
-use crate::shard::clock::nanos;
 use crate::shard::mailbox::Claim;
 use crate::shard::permits::{Permits, owner_key};
 
@@ -43,31 +41,6 @@ impl Actor {
             metrics::counter!("concurrency_limit_claims_refused").increment(1);
         }
         !is_waiting
-    }
-
-    /// Sets the `busy_version` of an admitted claim, if its worker could otherwise look missing while it is busy.
-    pub(super) fn note_silent_attempt(&mut self, key: &EntityKey, claim: &Claim, input: &mut Input) {
-        let Some(input::Kind::StartActivity(start)) = &mut input.kind else { return };
-        if claim.ticket.is_some() && start.permit.is_none() {
-            return;
-        }
-        let run = self.entities.loaded(key).and_then(|cached| cached.entity.runs.get(&start.run_id));
-        let timeout = run.and_then(|run| run.activities.get(&start.scheduled_event_id)?.start_to_close_timeout);
-        let version = &claim.poll.worker_version;
-        if duration_nanos(timeout.as_ref()) > nanos(PRESENCE_TIME)
-            && !self.sends_heartbeats(claim)
-            && self.permits.wants_silent_attempt(&LimitedQueue::of(&claim.queue), version)
-        {
-            start.permit.get_or_insert_with(|| permit_of(claim)).busy_version = Some(version.clone());
-        }
-    }
-
-    /// The SDKs that can send worker heartbeats also identify their instances.
-    fn sends_heartbeats(&self, claim: &Claim) -> bool {
-        let meta = self.ctx.meta.borrow();
-        let is_asked = |name| self.ctx.dynamic.for_namespace(name).frontend.worker_heartbeats;
-        !claim.poll.worker_instance_key.is_empty()
-            && meta.namespace_by_id(&claim.queue.namespace_id).is_some_and(|entry| is_asked(entry.original_name()))
     }
 
     /// Uses up the ticket of an admitted claim. Call this only after its step, because a claim that waits for a barrier

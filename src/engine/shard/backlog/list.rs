@@ -16,6 +16,7 @@ use super::Backlog;
 use super::read::decode;
 use crate::matching::{Listing, sum_of_loads};
 use crate::metadata::MetaView;
+use crate::shard::permits::Permits;
 
 /// A scan counts at most this many rows of a *group*: the tasks of one queue and key version in one slot.
 const GROUP_ROWS_MAX: usize = 256;
@@ -27,6 +28,8 @@ const ROWS_MAX: usize = 100_000;
 pub struct WaitingQueues {
     /// The queues.
     pub page: QueuePage,
+    /// The queues that have a long attempt on a worker without known heartbeats.
+    pub silent_attempts: QueuePage,
     /// The shard's slots.
     pub slots: Range<Slot>,
     /// Whether the namespace has no other task rows in these slots.
@@ -42,8 +45,9 @@ struct Scan<'a> {
 }
 
 impl Backlog {
-    /// Lists the queues in memory that have waiting tasks. `slots` are those of the shard.
-    pub fn list(&mut self, selection: QueueSelection, slots: Range<Slot>) -> WaitingQueues {
+    /// Lists the queues in memory that have waiting tasks. `slots` and `permits` are those of the shard.
+    pub fn list(&mut self, selection: QueueSelection, slots: Range<Slot>, permits: &Permits) -> WaitingQueues {
+        let silent_attempts = permits.list_silent_attempts(selection.clone());
         let is_complete = !self.is_recovering() && !self.evicted.has_namespace(&selection.namespace_id);
         let mut listing = Listing::new(selection);
         self.walk(|backlog| {
@@ -57,7 +61,7 @@ impl Backlog {
                 }
             }
         });
-        WaitingQueues { page: listing.into_page(), slots, is_complete }
+        WaitingQueues { page: listing.into_page(), silent_attempts, slots, is_complete }
     }
 }
 

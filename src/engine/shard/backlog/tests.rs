@@ -249,7 +249,7 @@ fn a_scan_lists_every_shared_queue_and_counts_a_long_one_in_part() {
     }
     let selection =
         bristlecone_proto::node::QueueSelection { namespace_id: "n".into(), limit: 3, ..Default::default() };
-    let held = shard.backlog.list(selection.clone(), 0..SLOTS).page;
+    let held = shard.backlog.list(selection.clone(), 0..SLOTS, &crate::shard::permits::Permits::default()).page;
     for (known, count) in [(Default::default(), 256 * u64::from(SLOTS)), (held, MANY as u64)] {
         let page = scan_queues(&shard.store, 0..SLOTS, &MetaView::default(), &selection, known).unwrap();
         let listed = page.queues.iter().map(|it| (it.name.as_str(), it.versions[""].backlog_count, it.is_lower_bound));

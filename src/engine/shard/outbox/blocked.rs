@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::is_newly_blocked;
 use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::{is_newly_blocked, needs_operator};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::delivery_blocked::Obstacle;
 use bristlecone_proto::entity::rejection::Cause;
@@ -37,8 +37,7 @@ impl<'a> BlockedReports<'a> {
     /// Records a failed attempt, and sends a report if one is due.
     pub fn failed(&mut self, rejection: &Rejection, mailbox: &Mailbox) {
         let obstacle = obstacle(rejection);
-        let is_news =
-            matches!(obstacle, Obstacle::Quota | Obstacle::Quarantine) && self.last_obstacle != Some(obstacle);
+        let is_news = needs_operator(obstacle) && self.last_obstacle != Some(obstacle);
         // A start is reported after each attempt, because this delivery ends once the sender has recorded the block.
         if !is_news && !is_newly_blocked(self.send, obstacle) && self.since.elapsed() < INTERVAL {
             return;

@@ -31,7 +31,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::{SCHEDULED_EVENT_ID, find, latest};
 use crate::activity::operator::{clear_heartbeat, clear_pause, current_options, set_options};
-use crate::activity::{is_started, options};
+use crate::activity::{is_started, options, silent};
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
@@ -231,11 +231,13 @@ fn is_retry(run: &Run, request_id: &str, last: fn(&Standalone) -> &String) -> bo
 /// Begins a transition, and changes the pending activity and the rest of its state.
 fn change(draft: &mut Draft<'_>, run_id: &str, change: impl FnOnce(&mut Activity, &mut Standalone)) {
     draft.begin_transition(run_id);
-    let run = draft.run_mut(run_id);
-    if let Some(activity) = run.activities.get_mut(&SCHEDULED_EVENT_ID) {
-        let stored: &mut Standalone = run.head.standalone.get_or_insert_default();
-        change(activity, stored);
-    }
+    silent::around_change(draft, run_id, SCHEDULED_EVENT_ID, |draft| {
+        let run = draft.run_mut(run_id);
+        if let Some(activity) = run.activities.get_mut(&SCHEDULED_EVENT_ID) {
+            let stored: &mut Standalone = run.head.standalone.get_or_insert_default();
+            change(activity, stored);
+        }
+    });
 }
 
 /// Schedules an attempt that has not started for `jitter` after now, or for the end of its start delay or backoff if

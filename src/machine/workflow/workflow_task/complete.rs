@@ -409,6 +409,9 @@ fn finish_completion(
             continue;
         }
         let started = activity::start_eagerly(&mut draft, run_id, *scheduled_event_id, &ctx.identity, start_request_id);
+        if request.worker_instance_key.is_empty() {
+            activity::silent::after_start(&mut draft, run_id, *scheduled_event_id);
+        }
         eager_activities.extend(started);
     }
     activity::commands::set_queue(&mut draft, run_id, &eager_activities, &request.worker_control_task_queue);

@@ -98,7 +98,8 @@ export function formDialog(options) {
 
 /**
  * Asks before an action, and resolves to whether it was confirmed and `action` succeeded.
- * @param {{title: string, message: Child, confirmLabel?: string, danger?: boolean, action?: () => Promise<*>}} options
+ * @param {{title: string, message: Child, confirmLabel?: string, cancelLabel?: string, danger?: boolean,
+ *   action?: () => Promise<*>}} options
  */
 export async function confirm({ confirmLabel = 'Confirm', action, ...options }) {
   return (await formDialog({ ...options, submitLabel: confirmLabel, submit: action })) !== null;

@@ -2,11 +2,12 @@
 
 import { CLUSTER, can, denied, rpc } from '../lib/api.js';
 import { h } from '../lib/dom.js';
-import { enumName, formatBytes, formatCount, formatDuration } from '../lib/format.js';
+import { enumName, formatBytes, formatCount, formatDuration, plural, truncate } from '../lib/format.js';
 import { badge, button, card, confirm, keyValues, notice, time } from '../lib/ui.js';
 
 const IMPORTING = ['COPYING', 'PREPARING', 'DRAINING', 'PAUSED', 'SEALED'];
 const EXPORTING = ['EXPORT_COPYING', 'EXPORT_DRAINING', 'EXPORT_QUIESCING', 'EXPORT_HELD'];
+const IDS_SHOWN = 5;
 const FINDINGS = {
   KIND_REFUSED: ['danger', 'Cannot move'],
   KIND_DIRECT_WRITER: ['warning', 'Direct writer'],
@@ -52,19 +53,38 @@ function outcome({ finished, failure }, describe) {
 }
 
 function actions(namespace, phase, refresh) {
-  const step = (label, method, message, danger = false) => button(label, {
+  const step = (label, method, describe, danger = false) => button(label, {
     small: true,
     disabled: denied(CLUSTER, 'admin'),
     onclick: async () => {
+      const message = await describe();
       const action = () => rpc(method, { namespace });
-      if (await confirm({ title: `${label}?`, message, confirmLabel: label, danger, action })) refresh();
+      const labels = { title: `${label}?`, confirmLabel: label, cancelLabel: 'Go back' };
+      if (await confirm({ ...labels, message, danger, action })) refresh();
     },
   });
   return [
-    phase === 'COPYING' && step('Verify', 'VerifyMigration', 'This reads every history from Temporal again.'),
-    phase === 'COPYING' && step('Cut over', 'CutOverMigration', 'This cluster takes the namespace over, and writes '
-      + 'wait for up to 5 seconds. All clients and workers must use this cluster’s address by now.', true),
+    phase === 'COPYING' && step('Verify', 'VerifyMigration', () => 'This reads every history from Temporal again.'),
+    phase === 'COPYING' && step('Cut over', 'CutOverMigration', () => 'This cluster takes the namespace over, and '
+      + 'writes wait for up to 5 seconds. All clients and workers must use this cluster’s address by now.', true),
     [...IMPORTING, ...EXPORTING].includes(phase) && step('Abort', 'AbortMigration',
-      `The copy is deleted, and namespace ${namespace} stays with the cluster that owns it now.`, true),
+      () => describeAbort(namespace, phase), true),
   ];
+}
+
+async function describeAbort(namespace, phase) {
+  const request = { namespace, operation: 'BATCH_OPERATION_TYPE_DELETE_WORKFLOW' };
+  // An abort must remain possible if the runs cannot be counted.
+  const preview = await rpc('PreviewBatch', request).catch(() => null);
+  const { count = 0, sample = [], isLowerBound = false } = preview ?? {};
+  const name = h('strong', null, namespace);
+  const runs = h('strong', null, isLowerBound && 'at least ',
+    preview ? plural(count, 'run', 'runs') : 'an unknown number of runs');
+  const text = IMPORTING.includes(phase)
+    ? ['Temporal keeps namespace ', name, '. This deletes its copy in this cluster']
+    : ['This deletes the copy in Temporal, if open runs have been copied. This cluster keeps namespace ', name];
+  const ids = sample.slice(0, IDS_SHOWN).map(({ businessId }) => truncate(businessId, 60));
+  if (count > ids.length) ids.push('and more');
+  return h('div', { class: 'stack' }, notice('warning', text, ', which has ', runs, '.'),
+    ids.length > 0 && h('pre', { class: 'command' }, ids.join('\n')));
 }

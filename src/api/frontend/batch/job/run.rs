@@ -87,7 +87,6 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
         namespace_id: &entry.record.id,
         request: &request,
         plan,
-        started,
         filter: filter.map(Arc::new),
         resolved: Mutex::default(),
     };

@@ -41,8 +41,6 @@ pub struct Targets<'a> {
     pub filter: Option<Arc<Filter>>,
     /// Set if the job is bound to a preview.
     pub plan: Option<BatchPlan>,
-    /// When the job started, in Unix nanoseconds.
-    pub started: i64,
     /// The latest result of [`Targets::current_filter`], with its time.
     pub resolved: Mutex<Option<(Instant, Arc<Filter>)>>,
 }
@@ -163,8 +161,6 @@ impl Targets<'_> {
         Ok(Some(Box::new(BatchCondition {
             run_id: run.run_id.clone(),
             filter: filter.to_string(),
-            // A preview does not show the workflows that have reused an id.
-            replaceable_until: if self.plan.is_some() { 0 } else { self.started },
             activities: self.plan.as_ref().and_then(|plan| plan.activities.clone()),
         })))
     }

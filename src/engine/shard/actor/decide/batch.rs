@@ -25,8 +25,7 @@ pub(super) fn check_condition(entity: &Entity, input: &Input, meta: &MetaView) -
     }
     let Some(Kind::Reset(reset)) = &input.kind else { return Ok(()) };
     let base = reset.request.as_ref().and_then(|it| entity.runs.get(&it.workflow_execution.as_ref()?.run_id));
-    let protected = entity.current().filter(|run| run.is_running() && run.start_time > condition.replaceable_until);
-    match base.zip(protected) {
+    match base.zip(entity.current().filter(|run| run.is_running())) {
         Some((base, open)) if !is_same_workflow(base, open) => {
             Err(reply::not_found("the workflow id has been reused, and a reset would terminate the new workflow"))
         }

@@ -37,7 +37,6 @@ impl Actor {
         if !self.admit_claim(key, &claim, &mut input) {
             return self.defer_claim(key, claim, Outcome::NoPermit, None);
         }
-        self.note_silent_attempt(key, &claim, &mut input);
         let reply = match self.step(key, &entity, &input, 0) {
             Ok((reply, _)) => reply,
             Err(CallError::StaleMetadata) => return self.claim_after_barrier(key, entity, claim, input),

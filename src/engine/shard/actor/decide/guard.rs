@@ -12,6 +12,7 @@ use bristlecone_storage::runtime::panic_message;
 use super::growth;
 use super::step::{Appended, Discarded, StepRequest, Stepper};
 use crate::shard::CallError;
+use crate::shard::audit::Removal;
 use crate::shard::erase::Target;
 use crate::shard::limits::Unwritable;
 use crate::shard::memory::check_growth;
@@ -57,13 +58,14 @@ impl Stepper<'_> {
         Err(Discarded::Quarantine(reason))
     }
 
-    /// Appends the step's rows to the batch. If they exceed a storage limit, replaces the step with a rejection.
+    /// Appends the step's rows and `removals` to the batch. If the rows exceed a storage limit, replaces the step with
+    /// a rejection.
     ///
     /// # Errors
     /// - A quarantine: the rows do not fit, and the input cannot be rejected.
     /// - `StateTooLarge`: the step was dropped because of the memory budget.
     /// - `NoRoom`: the step was dropped because of a quota or a full disk.
-    pub(super) fn append(&mut self, step: Step) -> Result<Appended, Discarded> {
+    pub(super) fn append(&mut self, step: Step, removals: Vec<Removal>) -> Result<Appended, Discarded> {
         let (StepRequest { key, input, namespace, settings, .. }, cached) = (self.request, &mut *self.cached);
         let batch_bytes_before = self.pending.bytes();
         if step.rows.is_empty() {
@@ -96,6 +98,7 @@ impl Stepper<'_> {
                 if !change.is_zero() {
                     self.quotas.add(key.namespace_id(), quotas, change);
                 }
+                self.pending.record_removals(removals);
                 return Ok(Appended { step, history, batch_bytes_before });
             }
             Err(error) => error,

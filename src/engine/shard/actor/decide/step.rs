@@ -61,7 +61,6 @@ pub(super) struct StepRequest<'a> {
     now: RealTime,
     pub namespace: &'a NamespaceEntry,
     pub settings: &'a Settings,
-    lookup: &'a Lookup<'a>,
 }
 
 /// The entity of a step, with the parts of the actor that the phases which can discard the step need.
@@ -72,6 +71,7 @@ pub(super) struct Stepper<'a> {
     pub proposer: &'a mut Proposer,
     pub pending: &'a mut PendingBatch,
     pub quotas: &'a mut ShardQuotas,
+    lookup: &'a Lookup<'a>,
     ready: &'a mut ReadyQueue,
     passed_barrier: bool,
 }
@@ -123,13 +123,14 @@ impl Actor {
             }
             return rejected(reply::namespace_not_found(&id.namespace));
         };
-        let (settings, lookup) = (self.ctx.dynamic.for_namespace(namespace.original_name()), Lookup::new(&meta));
-        let request = StepRequest { mode, key, id, input, now, namespace, settings: &settings, lookup: &lookup };
+        let settings = self.ctx.dynamic.for_namespace(namespace.original_name());
+        let request = StepRequest { mode, key, id, input, now, namespace, settings: &settings };
 
-        let Self { entities, ctx, proposer, pending, quotas, ready, passed_barrier, .. } = self;
+        let Self { entities, ctx, proposer, pending, quotas, permits, ready, passed_barrier, .. } = self;
+        let lookup = &Lookup::new(&meta).with_permits(permits);
         let Some(cached) = entities.loaded(key) else { return Err(CallError::Busy) };
         let stepper =
-            Stepper { request, cached, ctx, proposer, pending, quotas, ready, passed_barrier: *passed_barrier };
+            Stepper { request, cached, ctx, proposer, pending, quotas, lookup, ready, passed_barrier: *passed_barrier };
         match stepper.run(&meta, caller_timeout_ms) {
             Ok(appended) => Ok(self.install_step(request, appended)),
             Err(Discarded::Failed(error)) => Err(error),
@@ -292,17 +293,11 @@ impl<'a> Stepper<'a> {
         let step = self.decide(&context)?;
         let input = self.request.input;
         let removals = audit::admit(self.ctx, || audit::of_step(meta, &self.cached.entity, input, &step));
-        let removes = !removals.map_err(Discarded::Failed)?.is_empty();
-        let appended = self.append(step)?;
-        if removes {
-            // Appending may have replaced the step with a rejection.
-            self.pending.record_removals(audit::of_step(meta, &self.cached.entity, input, &appended.step));
-        }
-        Ok(appended)
+        self.append(step, removals.map_err(Discarded::Failed)?)
     }
 
     fn prepare(&mut self, meta: &MetaView, caller_timeout_ms: u64) -> Result<StepContext<'a>, Discarded> {
-        let StepRequest { input, now, namespace, settings, lookup, .. } = self.request;
+        let StepRequest { input, now, namespace, settings, .. } = self.request;
         // A held cluster sends no messages. Actions stay buffered, where a pause or a deletion still stops them.
         let schedule_starts_max =
             if meta.is_held() { 0 } else { memory::schedule_starts_max(&self.ctx.memory, &self.cached.entity, input) };
@@ -311,7 +306,7 @@ impl<'a> Stepper<'a> {
             seed: self.ctx.entropy.next(),
             limits: &settings.core,
             namespace: &namespace.for_machine,
-            namespaces: lookup,
+            namespaces: self.lookup,
             caller_timeout_ms,
             schedule_starts_max,
             feature_level: self.proposer.raise_feature_level(meta.cluster.feature_level),
@@ -330,14 +325,14 @@ impl<'a> Stepper<'a> {
     }
 
     fn decide(&mut self, context: &StepContext<'_>) -> Result<Step, Discarded> {
-        let StepRequest { mode, id, input, lookup, .. } = self.request;
+        let StepRequest { mode, id, input, .. } = self.request;
         let mut step = self.guarded_step(context)?;
         if mode == StepMode::SoftStartOnly && !soft::is_soft_start(&step) {
             return Err(Discarded::Failed(CallError::Busy));
         }
         self.ctx.open_circuits.mark_blocked(&id.namespace_id, &mut step.reply);
         self.ready.charge(step.work);
-        if lookup.missed() && !self.passed_barrier {
+        if self.lookup.missed() && !self.passed_barrier {
             return Err(Discarded::Failed(CallError::StaleMetadata));
         }
         match memory::check_pinning(&self.ctx.memory, &self.cached.entity, input, &step) {

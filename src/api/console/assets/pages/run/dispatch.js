@@ -12,8 +12,8 @@ const DISPATCH_SLOW_MS = 10_000;
 
 /** Why the state of a queue can be unknown. */
 export const UNKNOWN_WORKERS =
-  'A worker that is busy does not poll. The answer is known 90 seconds after a node has restarted or failed. With ' +
-  'an older SDK, it is known when the running activities end or time out.';
+  'A worker that is busy does not poll. The answer is known 90 seconds after a node has restarted or failed. If a ' +
+  'worker sends no heartbeats, it is known when its running activities end or time out.';
 
 /**
  * @typedef {object} Task

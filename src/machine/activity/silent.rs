@@ -1,0 +1,59 @@
+//! Marks *silent attempts*: long attempts whose worker is not known to send worker heartbeats.
+//!
+//! # Contract
+//! A worker without a free slot does not poll, so a running attempt may be the only sign of it. Such an attempt gets a
+//! permit with a `busy_version`, which keeps its queue from being reported as having no worker. The shard bounds the
+//! number of these permits.
+
+use core::time::Duration;
+
+use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::record::{Activity, Permit};
+
+use super::is_started;
+use crate::entity::draft::Draft;
+use crate::entity::tasks;
+use crate::time::duration_nanos;
+use crate::workflow::routing;
+
+/// A worker counts as present for this long after a poll. A running worker polls or sends a heartbeat every minute.
+pub const PRESENCE_TIME: Duration = Duration::from_secs(90);
+
+/// Marks an attempt that a worker without known heartbeats has just started, if it is long.
+pub(crate) fn after_start(draft: &mut Draft<'_>, run_id: &str, id: i64) {
+    if let Some(activity) = draft.run(run_id).activities.get(&id).filter(|activity| is_long(activity)) {
+        let queue = activity.task_queue.clone();
+        mark(draft, run_id, id, &queue);
+    }
+}
+
+/// Applies an operator's `change`, and marks a running attempt that it makes long. Whether the attempt's worker sends
+/// heartbeats is no longer known.
+pub(super) fn around_change(draft: &mut Draft<'_>, run_id: &str, id: i64, change: impl FnOnce(&mut Draft<'_>)) {
+    let short = draft.run(run_id).activities.get(&id).filter(|activity| is_started(activity) && !is_long(activity));
+    // The change may also move later attempts to another queue.
+    let queue = short.map(|activity| activity.task_queue.clone());
+    change(draft);
+    if let Some(queue) = queue.filter(|_| draft.run(run_id).activities.get(&id).is_some_and(is_long)) {
+        mark(draft, run_id, id, &queue);
+    }
+}
+
+fn mark(draft: &mut Draft<'_>, run_id: &str, id: i64, queue: &str) {
+    let version = routing::target(draft, TaskKind::Activity, queue, &routing::key_version(draft.run(run_id))).version;
+    if !draft.ctx().namespaces.wants_silent_attempt(&draft.id().namespace_id, queue, &version) {
+        return;
+    }
+    let run = draft.run_mut(run_id);
+    let Some(activity) = run.activities.get_mut(&id) else { return };
+    // The permit also counts towards a concurrency limit that is set later.
+    let priority = tasks::merge(run.head.priority.as_ref(), activity.priority.as_ref()).unwrap_or_default();
+    let permit = Permit { task_queue: queue.into(), fairness_key: priority.fairness_key, ..Permit::default() };
+    activity.permit.get_or_insert_with(|| permit.into()).busy_version = Some(version);
+}
+
+/// Returns whether an attempt is running, and may outlast the memory of its worker's last poll.
+fn is_long(activity: &Activity) -> bool {
+    let timeout = duration_nanos(activity.start_to_close_timeout.as_ref());
+    is_started(activity) && Duration::from_nanos(timeout.unsigned_abs()) > PRESENCE_TIME
+}
