@@ -1,8 +1,10 @@
 """Mistakes that an operator can make with `migrate` and `workflow restore`, which must not harm what is running."""
 
 import json
+from uuid import uuid4
 
 from calls import Calls, child
+from harness.proxy import proxy
 
 
 def test_this_cluster_is_not_taken_for_temporal(cluster, temporal, namespace):
@@ -15,6 +17,18 @@ def test_this_cluster_is_not_taken_for_temporal(cluster, temporal, namespace):
     assert "that server is Bristlecone" in cluster.migrate("export", "default", *ours, succeeds=False)
     assert f"Temporal at {temporal.address} owns" in cluster.migrate("export", namespace, theirs, succeeds=False)
     cluster.migrate("abort", namespace, "--yes")
+
+
+def test_a_namespace_of_another_migration_is_not_replaced_or_deleted_unasked(cluster, temporal, namespace):
+    theirs = f"--temporal-address={temporal.address}"
+    cluster.migrate("start", namespace, theirs)
+    original = cluster.rpc("DescribeNamespace", namespace=namespace)["namespaceInfo"]["id"]
+    with proxy(temporal) as other:
+        other.rewrite["DescribeNamespace"] = lambda it: it.replace(original.encode(), str(uuid4()).encode())
+        output = cluster.migrate("start", namespace, f"--temporal-address={other.address}", succeeds=False)
+    assert "belongs to another migration" in output
+    cluster.migrate("abort", namespace, "--yes")
+    assert "add --yes" in cluster.migrate("abort", namespace, "--stop-forwarding", succeeds=False)
 
 
 def test_temporals_system_namespace_is_refused(cluster, temporal):

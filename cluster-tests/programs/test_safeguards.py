@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import os
 import re
+import subprocess
 import time
 from datetime import datetime
 
@@ -11,7 +13,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 from temporalio.api.operatorservice import v1 as operator_messages
 from temporalio.api.workflowservice import v1 as messages
 
-from harness import Cluster, eventually, unique
+from harness import PROGRAM, TIMEOUT, Cluster, eventually, unique
 
 SETTINGS = (
     "system.namespaceMinRetentionLocal=1s",
@@ -97,6 +99,17 @@ def test_the_cli_shows_what_a_shorter_retention_deletes_and_asks(node):
     assert retention("describe") == before
     retention("unset", "terminated", "--yes")
     eventually(lambda: node.count(namespace) == 1, "the deletion")
+
+
+def test_only_a_yes_on_the_terminal_confirms(node):
+    command = PROGRAM, "namespace", "soft-delete", "-n", node.create_namespace("asked")
+    options = {"env": os.environ | node.variables(), "capture_output": True, "text": True, "timeout": TIMEOUT}
+    keyboard, terminal = os.openpty()
+    with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stdin:
+        for answer, code in (b"\n", 1), (b"n\n", 1), (b"y\n", 0):
+            keys.write(answer)
+            done = subprocess.run(command, stdin=stdin, check=False, **options)
+            assert done.returncode == code and "Continue?" in done.stderr, done
 
 
 def test_a_retention_that_the_api_shortens_is_visible_and_can_be_undone(node):

@@ -575,6 +575,17 @@ mod tests {
     }
 
     #[test]
+    fn a_replaced_file_survives_every_power_cut() {
+        let (vfs, dir) = directory();
+        // A power cut keeps a random part of what is not synced.
+        for round in 0..32 {
+            dir.replace("file", &[round]).expect("written");
+            vfs.crash();
+            assert_eq!(dir.read(Path::new("/data/file")).expect("readable"), Some(vec![round]));
+        }
+    }
+
+    #[test]
     fn identity_survives_a_power_cut_and_corruption_is_detected() {
         let (vfs, dir) = directory();
         assert!(dir.identity().expect("readable").is_none());

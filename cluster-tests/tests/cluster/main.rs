@@ -44,6 +44,7 @@ mod pages;
 mod placement;
 mod quarantine;
 mod redundancy;
+mod refusals;
 mod rejections;
 mod release;
 mod repair;

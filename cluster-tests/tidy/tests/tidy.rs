@@ -73,6 +73,8 @@ const TECHNOLOGIES: [(&str, &str); 3] = [("rocksdb", "storage"), ("openraft", "r
 /// The state machine's allowed dependencies. None gives it a clock, files, threads or randomness.
 const MACHINE: [&str; 8] = ["bristlecone-proto", "bytes", "jiff", "prost", "prost-types", "serde", "serde_json", "url"];
 
+const GUARDS: &str = include_str!("../../guards.txt");
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("a member of the workspace").to_path_buf()
 }
@@ -280,6 +282,57 @@ fn process_tests_declare_their_tier() {
     for (name, text) in sources().into_iter().filter(|(name, _)| name.starts_with("cluster-tests/tests/")) {
         let is_plain = |line: &&str| ["#[test]", "#[tokio::test"].iter().any(|it| line.trim_start().starts_with(it));
         found.extend(text.lines().filter(is_plain).map(|line| format!("{name}: use #[tier] instead of {line}")));
+    }
+    assert_none(found);
+}
+
+#[test]
+fn guards_name_existing_functions_and_tests() {
+    let read = |name: &str| fs::read_to_string(root().join(name)).unwrap_or_default();
+    let (mut tests, mut found) = (BTreeSet::new(), Vec::new());
+    let texts = texts();
+    for (_, text) in texts.iter().filter(|(name, _)| name.ends_with(".rs") || name.ends_with(".py")) {
+        let pairs = text.lines().zip(text.lines().skip(1));
+        tests.extend(pairs.filter_map(|(above, line)| test_in_ci(above.trim(), line.trim())));
+    }
+    let scenarios = read("cluster-tests/sim/src/scenarios/mod.rs");
+    for line in GUARDS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let [file, function, _, test] = line.split(" | ").collect::<Vec<_>>()[..] else {
+            panic!("not four columns: {line}")
+        };
+        if !["(", "<"].iter().any(|next| read(file).contains(&format!("fn {function}{next}"))) {
+            found.push(format!("guards.txt: {file} has no function {function}"));
+        }
+        if !(test.starts_with("redundant: ") || tests.contains(test) || scenarios.contains(&format!("(\"{test}\", "))) {
+            found.push(format!("guards.txt: {test} is not a test or scenario of the quick or ci tier"));
+        }
+    }
+    assert_none(found);
+}
+
+/// Returns the name of the test that `line` declares, unless the line above puts it in the long tier.
+fn test_in_ci<'a>(above: &str, line: &'a str) -> Option<&'a str> {
+    let mut words = line.trim_start_matches("async ").split([' ', '(', ',']);
+    let (keyword, name) = (words.next()?, words.next()?);
+    let is_test = match keyword {
+        "fn" => ["#[test]", "#[tokio::test", "#[tier(quick", "#[tier(ci"].iter().any(|it| above.starts_with(it)),
+        "def" => name.starts_with("test_") && above != "@pytest.mark.long",
+        _ => keyword == "over_both!",
+    };
+    is_test.then_some(name)
+}
+
+#[test]
+fn files_that_sync_are_in_the_list_of_guards() {
+    let test_code = ["tests", "/conformance", "/model", "vfs/corruption.rs"];
+    let mut found = Vec::new();
+    for (name, text) in sources().into_iter().filter(|(name, _)| !test_code.iter().any(|part| name.contains(part))) {
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        let syncs =
+            [".sync_all(", ".sync_data(", ".sync_dir(", "::fsync(", "fdatasync("].iter().any(|it| code.contains(it));
+        if syncs && !GUARDS.contains(&format!("\n{name} | ")) {
+            found.push(format!("{name}: add its syncs to cluster-tests/guards.txt"));
+        }
     }
     assert_none(found);
 }

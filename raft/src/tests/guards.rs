@@ -6,7 +6,7 @@ use bristlecone_raft_proto::record::LogId;
 use tokio::time::timeout;
 
 use super::Cluster;
-use super::cluster::put;
+use super::cluster::{extent, put};
 use crate::groups::wait_for;
 use crate::{Decision, Error, ProposeError, Split, tombstone};
 
@@ -67,4 +67,19 @@ async fn no_split_is_proposed_while_the_voters_change() {
     let decision = Decision { number, time, meta_index: 0, feature_level: 1, mutations: put(1, "a", b"1") };
     let outcome = shard.group.split(&shard.epoch, decision, Split { child: 2, cut: 512 }).await;
     assert_eq!((outcome.err(), shard.group.status().last_index), (Some(ProposeError::Rejected), last_index));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_voter_is_not_removed_and_does_not_give_way_to_a_learner() {
+    let cluster = Cluster::new(306, 2).await;
+    cluster.create(1, extent(0, 1024), &[1]).await;
+    let group = cluster.lead(1).await.group;
+    cluster.groups(2).create_empty(1).await.expect("created");
+    group.add_learner(2, String::new()).await.expect("added");
+    cluster.converge(1).await;
+    for (outcome, reason) in
+        [(group.remove_member(1).await, "last voter"), (group.transfer_leader(2).await, "not a voter")]
+    {
+        assert!(matches!(&outcome, Err(Error::Rejected(message)) if message.contains(reason)), "{outcome:?}");
+    }
 }

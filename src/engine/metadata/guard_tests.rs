@@ -5,8 +5,10 @@ use bristlecone_proto::node::meta_call::Kind;
 use bristlecone_proto::node::migration_change::{Advance, Begin, Kind as Change};
 use bristlecone_proto::node::{AllocateNode, DeleteNamespace, Done, MigrationChange, RenameNamespace, SetMemberState};
 use bristlecone_proto::record::member::State;
-use bristlecone_proto::record::{Cluster, Founding, Hold, Member, Namespace};
+use bristlecone_proto::record::{Cluster, Founding, Hold, Member, Namespace, PeerCredentials};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::{Variant, Worker};
+use bristlecone_proto::temporal::api::nexus::v1::{Endpoint, EndpointSpec, EndpointTarget};
 use prost_types::Timestamp;
 
 use super::MetaView;
@@ -38,6 +40,14 @@ fn a_join_adds_one_member_and_takes_no_name_or_address_of_another() {
     assert_refused(&view, join(Member { name: member(1).name, ..member(3) }), "already has");
     assert_refused(&view, join(Member { name: member(3).name, ..member(1) }), "already has");
     assert_eq!(apply(&apply(&view, join(member(3))), join(member(3))).members().count(), 3);
+}
+
+#[test]
+fn a_revoked_token_adds_no_member() {
+    let mut view = with(namespace());
+    view.peer_credentials = PeerCredentials { revoked_token_ids: vec!["token".into()], ..Default::default() }.into();
+    let join = AllocateNode { member: Some(member(3)), token_id: "token".into(), ..Default::default() };
+    assert_refused(&view, Kind::AllocateNode(join), "was revoked");
 }
 
 #[test]
@@ -111,6 +121,23 @@ fn an_incomplete_copy_never_becomes_the_owner() {
     assert_refused(&migrating(Phase::Suspended, |_| {}), cut_over, "cannot be cut over");
     let later = migrating(Phase::Copying, |migration| migration.attempt = 2);
     assert_refused(&later, change(Change::ResumedSchedules(Done {})), "no longer in that phase");
+}
+
+#[test]
+fn a_namespace_that_an_endpoint_targets_is_not_deleted() {
+    let worker = Worker { namespace: namespace().name, task_queue: "queue".into() };
+    let target = Some(EndpointTarget { variant: Some(Variant::Worker(worker)) });
+    let spec = Some(EndpointSpec { name: "orders".into(), target, ..EndpointSpec::default() });
+    let create = Kind::CreateEndpoint(Endpoint { id: "endpoint".into(), spec, ..Endpoint::default() });
+    assert_refused(&apply(&with(namespace()), create.clone()), delete(), "target of a Nexus endpoint");
+    let forwarding = apply(&migrating(Phase::Forwarding, |_| {}), create);
+    assert_refused(&forwarding, change(Change::StopForwarding(Done {})), "target of a Nexus endpoint");
+}
+
+#[test]
+fn a_source_with_the_id_of_another_namespace_does_not_take_over_its_migration() {
+    let begin = Begin { namespace: Some(Namespace { name: "other".into(), ..namespace() }), replaces: String::new() };
+    assert_refused(&migrating(Phase::Copying, |_| {}), change(Change::Begin(begin)), "another name");
 }
 
 #[track_caller]

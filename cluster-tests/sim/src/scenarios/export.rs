@@ -10,6 +10,7 @@ use bristlecone_migrate::export::wire::{ImportRequest, ImportResponse};
 use bristlecone_migrate::source::wire::DescribeClusterResponse;
 use bristlecone_migrate::temporal::{Call, Dialer, Temporal};
 use bristlecone_proto::Message;
+use bristlecone_proto::admin::HoldClusterRequest;
 use bristlecone_proto::migration::{AbortMigrationRequest, ExportNamespaceRequest, Options as ExportOptions, Phase};
 use bristlecone_proto::record::TemporalEndpoint;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -25,6 +26,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+use super::refusals::refused;
 use super::{TestCluster, WAIT_TIMEOUT, internals, until};
 use crate::clients::NAMESPACE;
 use crate::nemesis::admin;
@@ -47,6 +49,8 @@ struct Target(Arc<Mutex<Stored>>);
 #[derive(Debug, Default)]
 struct Stored {
     namespace: Option<NamespaceInfo>,
+    is_global: bool,
+    has_schedule: bool,
     /// In the order of their imports.
     runs: Vec<(WorkflowExecution, History)>,
 }
@@ -102,6 +106,41 @@ pub(super) async fn aborted(seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Nothing is exported into a namespace that others use or have changed, or from a held cluster.
+pub(super) async fn refusals(seed: u64) -> anyhow::Result<()> {
+    let (cluster, target) = form(seed, 1).await?;
+    let node = cluster.leader(META_GROUP)?;
+    let empty = || Stored { namespace: Some(NamespaceInfo::default()), ..Stored::default() };
+    for (stored, reason) in [
+        (Stored { runs: vec![Default::default()], ..empty() }, "has workflows or schedules"),
+        (Stored { has_schedule: true, ..empty() }, "has workflows or schedules"),
+        (Stored { is_global: true, ..empty() }, "is global"),
+    ] {
+        *target.0.lock() = stored;
+        refused(begin(&cluster, &node).await, reason)?;
+    }
+
+    let meta = internals(&node)?.meta;
+    let changes: [fn(&mut NamespaceInfo); 2] = [
+        |info| info.id = "replaced".into(),
+        |info| info.data.values_mut().for_each(|stage| *stage = stage.replace("closed runs", "copy")),
+    ];
+    for change in changes {
+        *target.0.lock() = Stored::default();
+        begin(&cluster, &node).await?;
+        change(target.0.lock().namespace.as_mut().context("the namespace was not created")?);
+        let has_ended = async || matches!(phase_of(&meta.view()), Phase::ExportStopped | Phase::Exported);
+        until("the end of the export", has_ended).await?;
+        let migration = meta.view().namespace(NAMESPACE).and_then(|entry| entry.record.migration.clone());
+        let failure = migration.unwrap_or_default().failure;
+        ensure!(failure.contains("was deleted, or changed"), "violated: export: it ended with {failure:?}");
+    }
+
+    *target.0.lock() = Stored::default();
+    admin(&cluster.world, &node).hold_cluster(HoldClusterRequest::default()).await?;
+    refused(begin(&cluster, &node).await, "held")
+}
+
 async fn form(seed: u64, shards: u32) -> anyhow::Result<(TestCluster, Target)> {
     let options = Options { nodes: 3, shards, mixed: false, small_caches: false, ..Options::draw(seed) };
     let (cluster, target) = (TestCluster::unstarted(options)?, Target::default());
@@ -109,7 +148,7 @@ async fn form(seed: u64, shards: u32) -> anyhow::Result<(TestCluster, Target)> {
     Ok((cluster.form().await?, target))
 }
 
-async fn begin(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<()> {
+async fn begin(cluster: &TestCluster, node: &Arc<SimNode>) -> Result<(), Status> {
     let request = ExportNamespaceRequest {
         namespace: NAMESPACE.into(),
         target: Some(TemporalEndpoint { address: "temporal.test:7233".into(), ..Default::default() }),
@@ -229,7 +268,12 @@ impl Stored {
             }
             "DescribeNamespace" => {
                 let namespace_info = Some(self.namespace.clone().ok_or_else(|| Status::not_found("no namespace"))?);
-                api::DescribeNamespaceResponse { namespace_info, ..Default::default() }.encode_to_vec()
+                api::DescribeNamespaceResponse {
+                    namespace_info,
+                    is_global_namespace: self.is_global,
+                    ..Default::default()
+                }
+                .encode_to_vec()
             }
             "UpdateNamespace" => {
                 let data = decode::<api::UpdateNamespaceRequest>(request)?.update_info.unwrap_or_default().data;
@@ -239,6 +283,14 @@ impl Stored {
             "DeleteNamespace" => {
                 self.namespace = None;
                 Vec::new()
+            }
+            "CountWorkflowExecutions" => {
+                let count = self.runs.len().try_into().unwrap_or(i64::MAX);
+                api::CountWorkflowExecutionsResponse { count, ..Default::default() }.encode_to_vec()
+            }
+            "ListSchedules" => {
+                let schedules = Vec::from_iter(self.has_schedule.then(Default::default));
+                api::ListSchedulesResponse { schedules, ..Default::default() }.encode_to_vec()
             }
             "ListSearchAttributes" | "AddSearchAttributes" => Vec::new(),
             "ImportWorkflowExecution" => {

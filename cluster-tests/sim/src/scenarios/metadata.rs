@@ -107,15 +107,33 @@ pub(super) async fn removal_with_stale_leader(cluster: &TestCluster) -> anyhow::
     let (_, [stale, _, current]) = cluster.roles().await?;
     let former = register(cluster, &stale).await?;
     super::freeze_metadata(&stale)?;
-    // This is what a node leaves that dies during `DeleteNamespace`, before it has fenced the shards.
-    let (state, deleted) = (NamespaceState::Deleted.into(), Some(Default::default()));
-    let put = meta_call::Kind::PutNamespace(record::Namespace { state, deleted, ..record(&stale)? });
-    let changed = internals(&current)?.meta.call(put, Instant::now() + super::WAIT_TIMEOUT).await;
-    changed.map_err(|rejection| anyhow!(rejection.message))?;
+    delete_without_fence(&current, record(&stale)?).await?;
     sleep(Duration::from_secs(20)).await;
     let is_removed = internals(&current)?.meta.view().namespace_by_id(&former.id).is_none();
     let is_acknowledged = cluster.api(&stale).start_workflow_execution(former.start("orphan")).await.is_ok();
     ensure!(!(is_removed && is_acknowledged), "violated: a start in a removed namespace was acknowledged");
+    Ok(())
+}
+
+/// Checks that the removal fences the shards itself, for a later leader that has missed the deletion.
+pub(super) async fn removal_before_stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (shard, [current, meta_leader, stale]) = cluster.roles().await?;
+    let former = register(cluster, &stale).await?;
+    cluster.world.network.cut_both(&stale.host, &meta_leader.host);
+    delete_without_fence(&current, record(&stale)?).await?;
+    until_removed(&current, &former).await?;
+    cluster.transfer(shard, &stale).await?;
+    let attempt = cluster.api(&stale).start_workflow_execution(former.start("orphan")).await;
+    ensure!(attempt.is_err(), "violated: a start in a removed namespace was acknowledged");
+    Ok(())
+}
+
+/// Leaves what a node leaves that dies during `DeleteNamespace`, before it has fenced the shards.
+async fn delete_without_fence(node: &SimNode, namespace: record::Namespace) -> anyhow::Result<()> {
+    let (state, deleted) = (NamespaceState::Deleted.into(), Some(Default::default()));
+    let put = meta_call::Kind::PutNamespace(record::Namespace { state, deleted, ..namespace });
+    let changed = internals(node)?.meta.call(put, Instant::now() + super::WAIT_TIMEOUT).await;
+    changed.map_err(|rejection| anyhow!(rejection.message))?;
     Ok(())
 }
 

@@ -116,6 +116,26 @@ pub(super) async fn with_stale_leader(seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// An empty namespace is not replaced if a shard leader that has missed its deletion starts a workflow in it.
+pub(super) async fn over_late_start(seed: u64) -> anyhow::Result<()> {
+    let (_temporal, cluster) = clusters(seed).await?;
+    let (_, [stale, meta_leader, _]) = cluster.roles().await?;
+    let (meta, stale_meta) = (internals(&meta_leader)?.meta, internals(&stale)?.meta);
+    until("current metadata", async || stale_meta.catch_up().await.is_ok()).await?;
+    super::freeze_metadata(&stale)?;
+    let start_late = async {
+        until("the deletion", async || meta.view().namespace(NAMESPACE).is_some_and(|it| it.is_deleted())).await?;
+        cluster.start_workflow_at(&stale).await?;
+        internals(&stale)?.groups.group(META_GROUP).context("the node has no metadata")?.refuse_entries(false);
+        anyhow::Ok(())
+    };
+    let mut client = admin(&cluster.world, &meta_leader);
+    let (outcome, started) = tokio::join!(biased; client.start_migration(start_request()), start_late);
+    started?;
+    super::refusals::refused(outcome, "is not empty")?;
+    cluster.check_lists().await
+}
+
 /// Signals arrive without a break until the pause, so only the copy after the seal can have the last ones.
 pub(super) async fn under_signals(seed: u64) -> anyhow::Result<()> {
     let (_temporal, cluster) = clusters(seed).await?;
@@ -219,10 +239,13 @@ async fn clusters(seed: u64) -> anyhow::Result<(TestCluster, TestCluster)> {
 
 /// Starts the migration, and waits until every node forwards calls.
 async fn begin(cluster: &TestCluster) -> anyhow::Result<()> {
-    let source = Some(TemporalEndpoint { address: "temporal.test:7233".into(), ..Default::default() });
-    let request = StartMigrationRequest { namespace: NAMESPACE.into(), source, ..Default::default() };
-    admin(&cluster.world, &cluster.other(&[])?).start_migration(request).await?;
+    admin(&cluster.world, &cluster.other(&[])?).start_migration(start_request()).await?;
     until("the migration", async || cluster.world.nodes().iter().all(|node| phase_at(node) == Phase::Copying)).await
+}
+
+fn start_request() -> StartMigrationRequest {
+    let source = Some(TemporalEndpoint { address: "temporal.test:7233".into(), ..Default::default() });
+    StartMigrationRequest { namespace: NAMESPACE.into(), source, ..Default::default() }
 }
 
 /// Requests cutovers until the importer has just entered `phase` or a later one, in that attempt or a later one.

@@ -160,6 +160,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("guarded-removal", None),
     ("refused-for-space", None),
     ("leave-with-stale-voter", None),
+    ("refused-loss-of-a-shard", None),
     ("refused-membership-changes", None),
     ("refused-deletions-and-takeovers", None),
     ("rebuild-across-meta-leaders", None),
@@ -215,8 +216,11 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("migration-under-crashes", None),
     ("migration-with-stale-leader", None),
     ("migration-under-signals", None),
+    ("import-over-late-start", None),
+    ("refused-exports", None),
     ("export-aborted", None),
     ("export-with-stale-leader", None),
+    ("removal-before-stale-leader", None),
     ("removal-with-stale-leader", None),
     ("export-under-crashes", Some(Bug::ExportedUnsettled)),
     ("batch-runner-killed", None),
@@ -346,6 +350,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "leave-with-stale-voter" => {
                 refusals::of_a_leave_with_a_stale_voter(&TestCluster::new(seed, 1).await?).await
             }
+            "refused-loss-of-a-shard" => refusals::of_the_loss_of_a_shard(&TestCluster::new(seed, 1).await?).await,
             "refused-for-space" => refusals::for_lack_of_space(&TestCluster::new(seed, 1).await?).await,
             "stuck-move" => moves::stuck(seed).await,
             "move-with-stale-leader" => moves::stale_leader(seed).await,
@@ -399,8 +404,13 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "migration-under-crashes" => migration::under_crashes(seed).await,
             "migration-with-stale-leader" => migration::with_stale_leader(seed).await,
             "export-with-stale-leader" => export::with_stale_leader(seed).await,
+            "removal-before-stale-leader" => {
+                metadata::removal_before_stale_leader(&TestCluster::new(seed, 1).await?).await
+            }
             "removal-with-stale-leader" => metadata::removal_with_stale_leader(&TestCluster::new(seed, 1).await?).await,
             "migration-under-signals" => migration::under_signals(seed).await,
+            "import-over-late-start" => migration::over_late_start(seed).await,
+            "refused-exports" => export::refusals(seed).await,
             "export-aborted" => export::aborted(seed).await,
             "export-under-crashes" => export::under_crashes(seed).await,
             "batch-after-large-preview" => {

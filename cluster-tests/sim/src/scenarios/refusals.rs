@@ -9,8 +9,9 @@ use bristlecone_control::cluster_status::REMOVABLE_AFTER;
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::leave_node_request::Step;
 use bristlecone_proto::admin::{
-    ConfigureClusterRequest, DrainNodeRequest, HoldClusterRequest, LeaveNodeRequest, RemoveNodeRequest,
-    ResumeClusterRequest, TransferLeaderRequest, UndeleteNamespaceRequest,
+    ConfigureClusterRequest, ConfirmRetentionRequest, DrainNodeRequest, HoldClusterRequest, LeaveNodeRequest,
+    MoveShardRequest, RemoveNodeRequest, ResumeClusterRequest, SplitShardRequest, TransferLeaderRequest,
+    UndeleteNamespaceRequest,
 };
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::node::ConfigurePlacement;
@@ -58,6 +59,26 @@ pub(super) async fn of_membership_changes(cluster: &TestCluster) -> anyhow::Resu
     refused(client.remove_node(remove(leader_id, true)).await, "without a quorum")
 }
 
+/// A replica that is moving away does not become the leader, and `--force` alone removes no shard's only replica.
+pub(super) async fn of_the_loss_of_a_shard(cluster: &TestCluster) -> anyhow::Result<()> {
+    cluster.freeze(true).await?;
+    let target = cluster.join().await?.id().context("no id")?;
+    cluster.settle().await?;
+    let (group_id, [_, meta_leader, third]) = cluster.roles().await?;
+    let (source, mut client) = (third.id().context("no id")?, admin(&cluster.world, &meta_leader));
+    client.move_shard(MoveShardRequest { group_id, source, target }).await?;
+    refused(client.transfer_leader(TransferLeaderRequest { group_id, node_id: source }).await, "moving away")?;
+
+    cluster.configure(ConfigurePlacement { replication_factor: Some(1), force: true, ..Default::default() }).await?;
+    until("a single replica", async || cluster.world.shards().iter().all(|shard| shard.replicas.len() == 1)).await?;
+    let only = cluster.leader(group_id)?;
+    let remove = RemoveNodeRequest { node_id: only.id().context("no id")?, force: true, accept_data_loss: false };
+    let mut client = admin(&cluster.world, &cluster.other(&[&only])?);
+    cluster.world.crash(&only, false);
+    sleep(NOTICE_TIME).await;
+    refused(client.remove_node(remove).await, "without a quorum")
+}
+
 /// A leaving node is not removed while a voter still has the membership in which the meta group needs it.
 pub(super) async fn of_a_leave_with_a_stale_voter(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.freeze(true).await?;
@@ -93,10 +114,11 @@ pub(super) async fn of_a_leave_with_a_stale_voter(cluster: &TestCluster) -> anyh
     until("the node to leave", has_left).await.context("violated: moves")
 }
 
-/// No node goes, and the replication factor is not raised, if the other disks cannot take the replicas.
+/// No node goes, and the replication factor is not raised, if the other disks cannot take the replicas. No shard
+/// splits on full disks.
 pub(super) async fn for_lack_of_space(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.freeze(true).await?;
-    let (_, [_, meta_leader, third]) = cluster.roles().await?;
+    let (group_id, [leader, meta_leader, third]) = cluster.roles().await?;
     let (node_id, mut client) = (third.id().context("no id")?, admin(&cluster.world, &meta_leader));
     for _ in 0..2 {
         fill(&*cluster.join().await?, 90);
@@ -107,7 +129,13 @@ pub(super) async fn for_lack_of_space(cluster: &TestCluster) -> anyhow::Result<(
     refused(client.leave_node(LeaveNodeRequest { node_id, ..Default::default() }).await, "do not fit")?;
     cluster.world.drop_node(third.number);
     sleep(REMOVABLE_AFTER + NOTICE_TIME).await;
-    refused(client.remove_node(RemoveNodeRequest { node_id, ..Default::default() }).await, "do not fit")
+    refused(client.remove_node(RemoveNodeRequest { node_id, ..Default::default() }).await, "do not fit")?;
+
+    for node in [&leader, &meta_leader] {
+        fill(node, 90);
+    }
+    sleep(NOTICE_TIME).await;
+    refused(client.split_shard(SplitShardRequest { group_id, generation: None }).await, "nearly full")
 }
 
 /// A deleted namespace keeps its runs for its delay, even if the metadata leader's clock jumps past that. The system
@@ -124,6 +152,9 @@ pub(super) async fn of_deletions_and_takeovers(cluster: &TestCluster) -> anyhow:
         ..Default::default()
     };
     refused(operator.delete_namespace(delete("temporal-system")).await, "system namespace")?;
+    let periods = [("completed".to_owned(), 1)].into();
+    let outdated = ConfirmRetentionRequest { namespace: tenant.name.clone(), periods, without_archival: false };
+    refused(client.confirm_retention(outdated).await, "changed since the preview")?;
 
     let namespace = operator.delete_namespace(delete(&tenant.name)).await?.into_inner().deleted_namespace;
     sleep(NOTICE_TIME).await;
@@ -150,7 +181,7 @@ pub(super) async fn of_deletions_and_takeovers(cluster: &TestCluster) -> anyhow:
     refused(client.resume_cluster(ResumeClusterRequest::default()).await, "may have taken over")
 }
 
-fn refused(outcome: Result<impl Debug, Status>, reason: &str) -> anyhow::Result<()> {
+pub(super) fn refused(outcome: Result<impl Debug, Status>, reason: &str) -> anyhow::Result<()> {
     match outcome {
         Err(status) if status.message().contains(reason) => Ok(()),
         other => anyhow::bail!("violated: expected a refusal with {reason:?}, but got {other:?}"),

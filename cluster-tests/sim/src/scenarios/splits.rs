@@ -270,6 +270,7 @@ pub(super) async fn during_leave(seed: u64) -> anyhow::Result<()> {
     let has_left = async || node.meta.view().present_nodes().all(|id| id != leaving_id);
     until("the node to leave", has_left).await.context("violated: moves")?;
     ensure!(replica.status().generation == parent.generation, "the split was not held up");
+    ensure!(world.shards().len() == 1, "violated: the split was published before it was applied");
     replica.pause_proposals(Duration::ZERO);
     cluster.settle().await?;
     ensure!(world.shards().len() == 2, "violated: {:?}", world.shards());

@@ -12,7 +12,7 @@ use bristlecone_tier::tier;
 use futures::future::try_join_all;
 
 use super::{Operator, scratch, section};
-use crate::{assert_success, json, status_with_leaders};
+use crate::{assert_error, assert_success, json, status_with_leaders};
 
 #[tier(ci)]
 async fn surviving_shards_keep_the_writes_that_no_backup_has() {
@@ -44,6 +44,8 @@ async fn surviving_shards_keep_the_writes_that_no_backup_has() {
     operator.set("OTHER", cluster.node(survivors[1]).data_dir()).set("STALE", cluster.node(doomed[0]).data_dir());
     let advice = assert_success(&operator.output("bristlecone cluster recover --data-dir $DATA --data-dir $OTHER"));
     let advised = advice.lines().skip_while(|line| !line.starts_with("Recommended:")).nth(1).expect("a command");
+    let without_backup = "bristlecone cluster recover --data-dir $DATA --data-dir $OTHER --to $RECOVERED --confirm";
+    assert_error(&operator.output(without_backup), "--accept-lost-slots");
     // The first shard is on no disk, and then on one that is older than the backup.
     for more in ["", "--data-dir $STALE"] {
         let plan = json(&operator.output(&format!("{advised} {more} -o json")), 0);

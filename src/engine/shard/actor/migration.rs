@@ -157,3 +157,37 @@ fn is_from_copier(input: &Input) -> bool {
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::entity::Import;
+    use bristlecone_proto::migration::Migration;
+    use bristlecone_proto::node::meta_call;
+    use bristlecone_proto::record::Namespace;
+
+    use super::*;
+    use crate::metadata::MetaView;
+    use crate::metadata::decide::decide;
+
+    #[test]
+    fn only_the_owner_of_a_namespace_changes_its_runs() {
+        let import = |is_copy| Kind::Import(Box::new(Import { is_copy, ..Import::default() }));
+        for (phase, kind, reason) in [
+            (Phase::Watching, import(true), "is not being copied"),
+            (Phase::ExportCopying, import(false), "is being exported"),
+            (Phase::Copying, import(false), "is held for a migration"),
+            (Phase::ExportHeld, Kind::Signal(Default::default()), "is held for a migration"),
+        ] {
+            let migration = Some(Box::new(Migration { phase: phase.into(), ..Migration::default() }));
+            let namespace = Namespace { id: "id".into(), name: "shop".into(), migration, ..Namespace::default() };
+            let (rows, _) = decide(&MetaView::default(), meta_call::Kind::PutNamespace(namespace), 0).unwrap();
+            let view = MetaView::default().after(1, &rows.finish().unwrap()).unwrap();
+            let input = Input { kind: Some(kind), origin: None };
+            let reply = refusal(Some(view.namespace_by_id("id").unwrap()), &EntityId::default(), &input);
+            let Some(ReplyKind::Rejected(rejection)) = reply.and_then(|reply| reply.kind) else {
+                panic!("accepted in {phase:?}")
+            };
+            assert!(rejection.message.contains(reason), "{}", rejection.message);
+        }
+    }
+}

@@ -8,6 +8,7 @@
 //! - `caller-timeout 5s`: sets the caller's timeout for later requests.
 //! - `purge`: purges a run. `purge-entity`: purges the entity, as namespace deletion does.
 //! - `namespace retention=1h [history] [visibility]`: sets the retention, and the parts that are archived.
+//!   With `was-archived=1h`, archival has been turned off, with that grace period.
 //! - `grace for=30s`: postpones timeouts, as the end of a hold does.
 //! - `archived run=r1 [history] [visibility] [may-purge]`: reports the archiver's round.
 //! - `task-ids r1`: prints the task ids of a run's events.
@@ -146,6 +147,11 @@ impl Commands {
             "namespace" => {
                 let namespace = &mut self.shell.namespace;
                 namespace.retention = line.nanos("retention").unwrap_or(0);
+                namespace.retention_grace = line.nanos("was-archived").map(|period| record::RetentionGrace {
+                    until: Some(bristlecone_machine::time::timestamp(self.shell.now + period)),
+                    archived_history: true,
+                    ..Default::default()
+                });
                 (namespace.archives.history, namespace.archives.visibility) =
                     (line.has("history"), line.has("visibility"));
                 "set\n".into()

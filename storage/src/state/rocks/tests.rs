@@ -736,3 +736,23 @@ fn a_load_an_ingest_and_a_reclaim_make_earlier_writes_durable() {
         assert_eq!(rows(subject.rocks()).unwrap(), expected, "{operation}");
     }
 }
+
+#[test]
+fn an_ingest_makes_a_write_durable_that_follows_its_first_flush() {
+    let put = |key: &[u8]| [batch(|rows| rows.put(key, b"1"))];
+    let mut subject = DiskSubject::new();
+    let scratch = subject.scratch().unwrap();
+    let store = subject.rocks();
+    store.write(&put(b"key")).unwrap();
+    let files = store.view().export(&[KeyRange::new(&b"k"[..], &b"l"[..])], &scratch).unwrap();
+    store.write(&put(b"early")).unwrap();
+    std::thread::scope(|scope| {
+        let _writing = store.order.write();
+        let ingest = scope.spawn(|| store.ingest(&files, &Batch::default()).unwrap());
+        while store.persisted(b"early").unwrap().is_none() && !ingest.is_finished() {
+            std::thread::yield_now();
+        }
+        store.write_now(&put(b"written late")).unwrap();
+    });
+    assert!(store.persisted(b"written late").unwrap().is_some());
+}
