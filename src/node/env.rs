@@ -64,6 +64,8 @@ pub struct Tuning {
     pub raft: RaftConfig,
     /// Whether a node reaches a peer through another one if it cannot connect to it.
     pub uses_relays: bool,
+    /// Replaces the CPU pressure, from 0 to 1, by which shards decide whether to delay commits.
+    pub cpu_pressure: Option<f64>,
 }
 
 /// The operating system's randomness.

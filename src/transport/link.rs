@@ -124,11 +124,10 @@ impl Link {
     /// response and, for a request, cancels it.
     pub(super) fn call(
         self: &Arc<Self>,
-        kind: Kind,
-        payload: Payload,
+        item: Item,
         deadline: Instant,
     ) -> impl Future<Output = Result<Bytes, PeerError>> + Send + use<> {
-        let queued = self.queue_call(kind, payload);
+        let queued = self.queue_call(item);
         // Calls on the other lanes wait for a disk or a workflow, so they say little about the network.
         let queued_at = (self.lane == Lane::Control).then(Instant::now);
         async move {
@@ -173,10 +172,9 @@ impl Link {
 
     fn queue_call(
         self: &Arc<Self>,
-        kind: Kind,
-        payload: Payload,
+        item: Item,
     ) -> Result<(Call, oneshot::Receiver<Result<Bytes, PeerError>>), PeerError> {
-        let item = Item::new(kind, payload)?;
+        let kind = item.kind;
         let long_poll = match &item.payload {
             Payload::Request(request, _) => LongPoll::of(request, item.bytes),
             Payload::Response(_) | Payload::Notice(_) | Payload::Raw(_) => None,

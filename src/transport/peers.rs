@@ -273,16 +273,30 @@ impl Peers {
     pub fn call(
         &self,
         to: u64,
+        request: Request,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Response, PeerError>> + Send + use<> {
+        self.call_lingering(to, request, timeout, Duration::ZERO)
+    }
+
+    /// Like [`Peers::call`], but the request may wait for up to `linger` to share a write with other messages.
+    ///
+    /// # Errors
+    /// As for [`Peers::call`].
+    pub fn call_lingering(
+        &self,
+        to: u64,
         mut request: Request,
         timeout: Duration,
+        linger: Duration,
     ) -> impl Future<Output = Result<Response, PeerError>> + Send + use<> {
         let (deadline, timeout_ms) = deadline(timeout);
         // Set the timeout before the request is measured, so that its encoded size cannot grow later. The value is
         // replaced by the remaining time when the request is sent.
         request.timeout_ms = timeout_ms;
         let span = traces::peer::call(to, &mut request);
-        let payload = Payload::Request(Box::new(request), deadline);
-        let response = self.link(to, Lane::Calls).map(|link| link.call(Kind::Request, payload, deadline));
+        let item = Item::new(Kind::Request, Payload::Request(Box::new(request), deadline));
+        let response = self.link(to, Lane::Calls).and_then(|link| Ok(link.call(item?.lingering(linger), deadline)));
         traces::within(span, async move { decode(response?.await?) }, record_outcome)
     }
 
@@ -352,7 +366,8 @@ impl Peers {
     ) -> impl Future<Output = Result<Bytes, PeerError>> + Send + use<> {
         debug_assert_ne!(lane, Lane::Calls, "the acceptor rejects Raft messages on this lane");
         let (deadline, _) = deadline(timeout);
-        let response = self.link(to, lane).map(|link| link.call(Kind::RaftCall, Payload::Raw(message), deadline));
+        let item = Item::new(Kind::RaftCall, Payload::Raw(message));
+        let response = self.link(to, lane).and_then(|link| Ok(link.call(item?, deadline)));
         async move { response?.await }
     }
 

@@ -4,6 +4,8 @@
 //! Frames are sent in FIFO order, and each gets a sequence number that is never reused. A frame is encoded only when it
 //! is dequeued, so a cancelled call costs nothing and a request carries its actual remaining time. There can be many
 //! producers but only one consumer.
+//!
+//! A frame that is not urgent may *linger*, so that it shares the next write. It never delays another frame.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,7 +16,7 @@ use bristlecone_proto::node::{Notice, Request, Response, notice};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::error::{Fault, PeerError};
 use super::frame::Kind;
@@ -22,6 +24,8 @@ use super::lane::LaneLimits;
 
 /// Payload bytes after which a batch is full.
 const BATCH_BYTES: usize = 1 << 20;
+/// Frames stop lingering once they have this many payload bytes, beside which the cost of a write hardly matters.
+const LINGERING_BYTES_MAX: usize = 32 << 10;
 /// The window in which a coalescing send queue collects frames into one write.
 pub(super) const COALESCE_WINDOW: Duration = Duration::from_millis(5);
 /// How many frames per [`COALESCE_WINDOW`] are sent immediately. Further frames wait for the end of the window.
@@ -38,6 +42,8 @@ pub(super) struct Item {
     call: Option<u64>,
     /// Held until the payload is encoded.
     charge: Option<Charge>,
+    /// Until when the frame may wait for others.
+    lingers_until: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -65,12 +71,17 @@ impl Item {
         if bytes > bytes_max {
             return Err(PeerError::TooLarge { bytes, bytes_max });
         }
-        Ok(Self { kind, payload, bytes, call: None, charge: None })
+        Ok(Self { kind, payload, bytes, call: None, charge: None, lingers_until: None })
     }
 
     /// Holds a memory charge for as long as the item is queued.
     pub(super) fn holding(self, charge: Option<Charge>) -> Self {
         Self { charge, ..self }
+    }
+
+    /// Lets the frame wait for others for up to `time`.
+    pub(super) fn lingering(self, time: Duration) -> Self {
+        Self { lingers_until: (!time.is_zero()).then(|| Instant::now() + time), ..self }
     }
 
     /// Charges the item to the memory budget if it delivers a task. Other notices are small.
@@ -133,6 +144,8 @@ struct Queue {
     items: VecDeque<Option<Item>>,
     frames: usize,
     bytes: usize,
+    /// The earliest end of the frames' lingering. `None` if one of them is urgent.
+    lingers_until: Option<Instant>,
     /// Frames taken since `window_start`.
     window_start: Instant,
     window_frames: usize,
@@ -146,6 +159,7 @@ impl SendQueue {
             items: VecDeque::new(),
             frames: 0,
             bytes: 0,
+            lingers_until: None,
             window_start: Instant::now(),
             window_frames: 0,
         };
@@ -165,9 +179,13 @@ impl SendQueue {
         if !(fits && places) {
             return Err(PeerError::Busy("the send queue is full"));
         }
+        let due = (queue.frames > 0).then_some(queue.lingers_until);
         let number = queue.put(item);
+        let is_due_sooner = due != Some(queue.lingers_until);
         drop(queue);
-        self.filled.notify_one();
+        if is_due_sooner {
+            self.filled.notify_one();
+        }
         Ok(number)
     }
 
@@ -217,6 +235,12 @@ impl SendQueue {
     pub(super) async fn due(&self) {
         loop {
             self.filled().await;
+            let lingers_until = self.queue.lock().lingers_until;
+            if let Some(until) = lingers_until.filter(|until| *until > Instant::now()) {
+                // Either way, the queue is checked again.
+                let _ = timeout_at(until, self.filled.notified()).await;
+                continue;
+            }
             match self.coalescing {
                 Coalescing::None => return,
                 Coalescing::Yield => {
@@ -274,6 +298,8 @@ impl Queue {
         let number = self.first + self.items.len() as u64;
         self.frames += 1;
         self.bytes += item.bytes;
+        let own = item.lingers_until.filter(|_| self.bytes < LINGERING_BYTES_MAX);
+        self.lingers_until = if self.frames == 1 { own } else { self.lingers_until.min(own) };
         item.call.get_or_insert(number);
         self.items.push_back(Some(item));
         number
@@ -304,5 +330,36 @@ impl Queue {
             self.window_frames = 0;
         }
         self.window_frames += frames;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::Lane;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn frames_linger_until_one_of_them_is_due_or_they_are_large() {
+        let queue = SendQueue::new(Lane::Calls.limits(), Coalescing::Yield);
+        let offer = |linger: u32, bytes| {
+            let item = Item::new(Kind::Notice, Payload::Raw(vec![0; bytes].into())).unwrap();
+            queue.offer(item.lingering(linger * MS)).unwrap();
+        };
+        // The first frame may linger for 5 ms, and the second follows after 2 ms.
+        for (linger, bytes, due_after) in [(5, 1, 5), (0, 1, 2), (1, 1, 3), (5, LINGERING_BYTES_MAX, 2)] {
+            let (began, mut batch) = (Instant::now(), Vec::new());
+            let send = async {
+                offer(5, 1);
+                sleep(2 * MS).await;
+                offer(linger, bytes);
+            };
+            tokio::join!(queue.due(), send);
+            queue.take(&mut batch);
+            assert_eq!((began.elapsed(), batch.len()), (due_after * MS, 2));
+        }
     }
 }

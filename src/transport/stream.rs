@@ -101,8 +101,11 @@ pub(super) fn split_stream(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWr
         read_since_yield: 0,
         silence: Box::pin(sleep(SILENCE_MAX)),
     };
-    let sent_bytes = counter!("peer_sent_bytes");
-    (reader, FrameWriter { half: write, buffer: BytesMut::new(), chunks: VecDeque::new(), written: now, sent_bytes })
+    let (sent_bytes, writes) = (counter!("peer_sent_bytes"), counter!("peer_writes"));
+    (
+        reader,
+        FrameWriter { half: write, buffer: BytesMut::new(), chunks: VecDeque::new(), written: now, sent_bytes, writes },
+    )
 }
 
 /// Undoes [`split_stream`]. The other side must be waiting, because bytes that were read ahead are dropped.
@@ -194,6 +197,7 @@ pub(super) struct FrameWriter {
     chunks: VecDeque<Bytes>,
     written: Instant,
     sent_bytes: Counter,
+    writes: Counter,
 }
 
 impl FrameWriter {
@@ -254,6 +258,7 @@ impl FrameWriter {
         timeout(STALL_MAX, self.half.flush()).await.map_err(|_| ConnectionError::Stalled)??;
         self.written = Instant::now();
         self.sent_bytes.increment(bytes as u64);
+        self.writes.increment(1);
         if bytes > BUFFER_BYTES_MAX {
             self.buffer = BytesMut::new();
         }

@@ -449,6 +449,7 @@ impl SimNode {
 fn tuning(options: &Options) -> Tuning {
     Tuning {
         uses_relays: options.uses_relays,
+        cpu_pressure: options.cpu_pressure,
         log: LogOptions {
             segment_bytes: options.segment_kib << 10,
             spare_segments: 1,

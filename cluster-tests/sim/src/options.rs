@@ -144,6 +144,8 @@ pub struct Options {
     pub lasting_fault: Option<LastingFault>,
     /// Whether nodes use relays. Many scenarios keep a node's metadata stale by cutting one link.
     pub uses_relays: bool,
+    /// The CPU pressure of all nodes. By default, it alternates between 0 and 1 every second.
+    pub cpu_pressure: Option<f64>,
     /// Whether each disk has a random size.
     pub unequal_disks: bool,
     /// Number of workers.
@@ -233,6 +235,7 @@ impl Options {
             long_absences: false,
             lasting_fault: None,
             uses_relays: false,
+            cpu_pressure: None,
             unequal_disks: false,
             workers: rng.between(2..=3),
             workflows: rng.between(8..=24) * if seed % 20 == 16 { 8 } else { 1 },

@@ -24,7 +24,7 @@ use bristlecone_machine::entity::load::runs_needed;
 use bristlecone_machine::input::{Lane, Properties};
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, Input, Origin, Rejection, Reply, input, reply::Kind as ReplyKind};
-use bristlecone_proto::node::{AwaitHistory, EntityCall, NotLeader, StopPhase, request, response};
+use bristlecone_proto::node::{AwaitHistory, EntityCall, NotLeader, Request, StopPhase, request, response};
 use bristlecone_proto::record;
 use bristlecone_raft::Wait;
 use bristlecone_storage::planted;
@@ -445,9 +445,11 @@ impl Router {
                 ..head
             }),
         };
+        let (request, now) = (Request { timeout_ms: 0, trace: None, kind: Some(message) }, Instant::now());
+        let (timeout, linger) = (deadline.saturating_duration_since(now), self.inner.shards.group_commit().linger(now));
         let answer = tokio::select! {
             biased;
-            answer = self.inner.peers.ask(node, message, deadline) => answer,
+            answer = self.inner.peers.call_lingering(node, request, timeout, linger) => answer.map(|it| it.kind),
             () = self.leader_lost(node, slot, shard.group_id), if is_idempotent => {
                 tracing::debug!(peer = node, "forwarded call abandoned; its leader is silent and was deposed");
                 return Attempt::Unknown(shard_failure(&CallError::Unknown));

@@ -48,9 +48,11 @@ use super::cache::EntityCache;
 use super::cache::Turn;
 use super::clock::ShardTime;
 use super::deadlines::Deadlines;
+use super::delivery::OutcomeReport;
 use super::due_calls::DueCalls;
 use super::due_runs::DueRuns;
 use super::fetch::{Fetcher, Loaded};
+use super::group_commit::ShardCommits;
 use super::mailbox::{Body, Mailbox, QueryEvent, ReplyTo, ShardMessage, explicit_run, reject};
 use super::memory::CacheBudget;
 use super::outbox::Outbox;
@@ -116,8 +118,9 @@ pub struct Actor {
     pending: PendingBatch,
     proposer: Proposer,
     early_offers: EarlyOffers,
-    /// How long the previous commit took.
-    commit_time: Duration,
+    commits: ShardCommits,
+    /// While a batch waits, so do the outcomes of soft starts. No worker waits for them, and they can share a write.
+    delayed_outcomes: Option<Vec<OutcomeReport>>,
 
     /// The soft starts of the previous epoch whose entities are not loaded yet.
     inherited_starts: SoftStarts,

@@ -10,6 +10,7 @@ use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{Deliver, EventPage, OfferedTask, QueryDelivery, WorkflowDelivery, deliver};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::state::keys::{Slot, slot_of};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::cache::EntityCache;
@@ -32,7 +33,18 @@ pub enum Delivery {
     Query(Box<QueryDelivery>),
 }
 
-/// Completes a committed claim: starts the delivery, if any, and reports the outcome to the broker.
+/// The outcome of a claim, which goes to the broker when this is dropped.
+#[derive(Debug)]
+pub struct OutcomeReport(Option<oneshot::Sender<Outcome>>, Outcome);
+
+impl Drop for OutcomeReport {
+    fn drop(&mut self) {
+        // The task stays started even if the broker is gone.
+        let _ = self.0.take().map(|done| done.send(self.1));
+    }
+}
+
+/// Completes a committed claim, and starts the delivery, if any.
 pub fn finish_claim(
     ctx: &Arc<ShardContext>,
     mailbox: &Mailbox,
@@ -40,7 +52,7 @@ pub fn finish_claim(
     claim: Claim,
     outcome: Outcome,
     delivery: Option<Delivery>,
-) {
+) -> OutcomeReport {
     let Claim { task, poll, backlog_count_hint, poller_delta, trace, done, .. } = claim;
     // After any other outcome the poll keeps waiting, and its own span may never be exported.
     if let Some(trace) = trace.filter(|_| outcome == Outcome::Started) {
@@ -48,8 +60,8 @@ pub fn finish_claim(
     }
     deliver(ctx, mailbox, group_id, task, &poll, (backlog_count_hint, poller_delta), delivery);
     // Report only after the delivery has begun, so that a stopping node that waits for the claim also waits for the
-    // delivery. The task stays started even if the broker is gone.
-    let _ = done.send(outcome);
+    // delivery.
+    OutcomeReport(Some(done), outcome)
 }
 
 fn deliver(

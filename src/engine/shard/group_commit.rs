@@ -6,38 +6,57 @@
 //!
 //! # Contract
 //! A batch waits only if both of these hold, so an idle node and a single caller get no added latency:
-//! - CPU time is scarce (`process::cpu_pressure`). The window grows with the pressure, which it lowers in turn.
-//! - The node has recently had several changes in flight at once, in any of its shards. The window grows with their
-//!   number too, because a few callers that each wait for their reply have nothing to add to a batch.
+//! - CPU time is scarce (`platform::cpu_pressure`). The window grows with the pressure, which it lowers in turn.
+//! - Changes arrive while the node is *busy*, which means that another change waits or is in flight in any of its
+//!   shards. The window grows with their rate, up to [`WINDOW_FULL`]. It must not follow the size of batches, because
+//!   that depends on the window: small batches would stay small.
 //!
-//! Each shard still pays for its own entry. So if many changes are spread over many shards, the window is up to
-//! [`STRETCH_MAX`] times as long.
+//! Two things make a window longer, but never longer than [`WINDOW_MAX`]:
+//! - Each shard pays for its own entry, so the window is stretched if many changes are spread over many shards.
+//! - While tasks wait for polls, a prompt commit gains nothing. A worker that is short of slots has a backlog too, but
+//!   it waits for its completions. So this applies only while workers still take tasks in a window's second half.
 //!
 //! A shard whose commits take longer than a window does not pause. A pause only delays decisions, and is no different
 //! from a slow commit.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_machine::input::{Lane, Properties};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::mailbox::{Body, ReplyTo};
 use super::ready::ReadyQueue;
 
-/// The length of a window at the highest pressure, if one shard has all the changes.
+/// The length of a window at the highest pressure, if one shard has all the changes and no task waits.
 const WINDOW_FULL: Duration = Duration::from_millis(10);
+/// The longest window.
+const WINDOW_MAX: Duration = Duration::from_millis(25);
+/// A forwarded call lingers for up to this share of a window. With its leader's window, it waits for at most 30 ms.
+const LINGER_SHARE: f64 = 0.2;
 /// The timer cannot measure a shorter pause.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// The mean number of changes in flight from which on the window has its full length.
-const CHANGES_FULL: f64 = 3.0;
-/// The window is stretched by the number of batches in flight, up to this factor.
-const STRETCH_MAX: f64 = 3.0;
-/// The changes in flight that each multiple of the window requires.
+/// The changes per busy second over which the window grows from nothing to [`WINDOW_FULL`].
+const CHANGE_RATES: Range<f64> = 100.0..280.0;
+/// The task starts per second, late in windows, over which a backlog goes from having no effect to its full one.
+const START_RATES: Range<f64> = 55.0..85.0;
+/// A backlog lengthens a window only until this many tasks start in it. Each takes one of its worker's slots until its
+/// completion is committed, and larger batches save little more.
+const STARTS_ENOUGH: f64 = 3.5;
+/// A backlog allows a window of this share of the time that its tasks wait.
+const TASK_WAIT_SHARE: f64 = 0.25;
+/// The changes in flight that each multiple of [`WINDOW_FULL`] requires, beside one batch in flight.
 const CHANGES_PER_STRETCH: f64 = 4.0;
-/// The weight of the latest commit in the moving averages.
+/// The weight of the latest commit or task in the moving averages.
 const LATEST_WEIGHT: f64 = 0.125;
-/// After this time without a commit, earlier commits no longer count.
+/// The time over which a rate is averaged.
+const RATE_PERIOD: Duration = Duration::from_millis(250);
+/// Limits on a rate and on a task's wait, so that a burst is soon forgotten.
+const RATE_MAX: f64 = 450.0;
+const TASK_WAIT_MAX: Duration = Duration::from_millis(150);
+/// After this time without a change, earlier changes no longer count.
 const IDLE_TIME: Duration = Duration::from_millis(100);
 /// With this many messages, the fixed cost of a commit hardly matters.
 const MESSAGES_ENOUGH: usize = 64;
@@ -46,89 +65,170 @@ const MESSAGES_ENOUGH: usize = 64;
 #[derive(Debug, Clone, Default)]
 pub struct GroupCommit(Arc<Mutex<State>>);
 
-/// A commit, which is in flight until this is dropped.
+/// One shard's part in its node's [`GroupCommit`], for one epoch.
 #[derive(Debug)]
-pub(super) struct InFlight {
-    /// Whether small batches were being delayed when it began.
-    pub is_saving_cpu: bool,
-    of: GroupCommit,
+pub(super) struct ShardCommits {
+    node: GroupCommit,
+    /// Whether a change of this shard waits or is in flight.
+    is_busy: bool,
+    /// The changes of the batch in flight.
     changes: usize,
+    /// When the latest commit began.
+    began_at: Option<Instant>,
+    commit_time: Duration,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The batches in flight, and their changes.
+    busy_shards: usize,
+    /// Whether the node has committed no change since it became busy. The first one has met no other.
+    awaits_first_change: bool,
+    /// The latest instant at which the node is known to have been busy.
+    busy_at: Option<Instant>,
+    /// The batches in flight that have changes, and the number of those.
     batches: usize,
     changes: usize,
-    /// When the latest commit began.
-    began_at: Option<Instant>,
     averages: Averages,
-    /// The end of the current window, or of the last one.
-    window_end: Option<Instant>,
+    /// The second half of the current window, or of the last one. It begins no earlier than the window's first pause.
+    second_half: Option<Range<Instant>>,
 }
 
-/// Moving averages over the starts of commits.
 #[derive(Debug, Default)]
 struct Averages {
-    /// The number of changes in flight beyond the first.
-    shared: f64,
-    /// By how many times its own length the window is extended.
+    /// The changes that arrive while the node is busy.
+    changes: Rate,
+    /// The tasks that start in the second half of a window.
+    late_starts: Rate,
+    /// The window that the wait of started tasks allows, as a share of [`WINDOW_MAX`].
+    backlog: f64,
+    /// By how many times its own length the window is stretched.
     extension: f64,
     /// The CPU pressure on the threads that commit.
     pressure: f64,
 }
 
-impl GroupCommit {
-    /// Notes the start of a commit with `changes` steps that write. `pressure` returns a number from 0 to 1.
-    pub(super) fn begin(&self, changes: usize, pressure: impl FnOnce() -> f64, now: Instant) -> InFlight {
-        let mut state = self.0.lock();
-        if state.is_idle(now) {
-            state.averages = Averages::default();
-        }
-        state.began_at = Some(now);
-        state.batches += 1;
-        state.changes += changes;
-        // The limits keep one burst from delaying a single caller for long.
-        let shared = (state.changes.saturating_sub(1) as f64).min(2.0 * CHANGES_FULL);
-        let stretch = (state.batches as f64).min(state.changes as f64 / CHANGES_PER_STRETCH).clamp(1.0, STRETCH_MAX);
-        let averages = &mut state.averages;
-        averages.shared += (shared - averages.shared) * LATEST_WEIGHT;
-        averages.extension += (stretch - 1.0 - averages.extension) * LATEST_WEIGHT;
-        if averages.window_max() >= PAUSE_MIN {
-            averages.pressure += (pressure() - averages.pressure) * LATEST_WEIGHT;
-        }
-        InFlight { is_saving_cpu: averages.window() >= PAUSE_MIN, of: self.clone(), changes }
-    }
+/// Events per second of observed time, as an exponential moving average.
+#[derive(Debug, Default)]
+struct Rate(f64);
 
-    /// Returns until when a small batch waits, or `None` if it does not. Its shard's last commit took `commit_time`.
-    pub(super) fn pause_until(&self, commit_time: Duration, now: Instant) -> Option<Instant> {
+impl GroupCommit {
+    /// Returns for how long a call that this node forwards may wait to share a write. Its leader has a similar load, so
+    /// the call would most likely wait there anyway.
+    pub(crate) fn linger(&self, now: Instant) -> Duration {
         let mut state = self.0.lock();
-        let window = state.averages.window();
-        if state.is_idle(now) || window < PAUSE_MIN.max(commit_time) {
-            return None;
-        }
-        let end = match state.window_end {
-            // Just after the end, the other shards are committing, and this batch joins them.
-            Some(end) if now < end + PAUSE_MIN => end,
-            Some(end) if now + PAUSE_MIN <= end + window => end + window,
-            _ => now,
-        };
-        state.window_end = Some(end);
-        (now < end).then_some(end)
+        state.advance(now);
+        Some(state.averages.window().mul_f64(LINGER_SHARE)).filter(|time| *time >= PAUSE_MIN).unwrap_or_default()
     }
 }
 
-impl Drop for InFlight {
+impl ShardCommits {
+    pub fn new(node: GroupCommit) -> Self {
+        Self { node, is_busy: false, changes: 0, began_at: None, commit_time: Duration::ZERO }
+    }
+
+    /// Returns how long the previous commit took.
+    pub fn commit_time(&self) -> Duration {
+        self.commit_time
+    }
+
+    /// Notes whether a change waits in this shard. Call this only while no batch is in flight.
+    pub fn set_busy(&mut self, is_busy: bool, now: Instant) {
+        if std::mem::replace(&mut self.is_busy, is_busy) != is_busy {
+            let mut state = self.node.0.lock();
+            state.advance(now);
+            state.busy_at = Some(now);
+            state.awaits_first_change |= state.busy_shards == 0;
+            state.busy_shards = if is_busy { state.busy_shards + 1 } else { state.busy_shards - 1 };
+        }
+    }
+
+    /// Returns until when a small batch waits, or `None` if it does not.
+    pub fn pause_until(&self, now: Instant) -> Option<Instant> {
+        let mut state = self.node.0.lock();
+        state.advance(now);
+        let window = state.averages.window();
+        if window < PAUSE_MIN.max(self.commit_time) {
+            return None;
+        }
+        let end = match state.second_half.as_ref().map(|half| half.end) {
+            Some(end) if now < end => return Some(end),
+            // The other shards have just begun to commit. This one joins them, unless it has had its entry.
+            Some(end) if now < end + PAUSE_MIN && self.began_at.is_none_or(|at| at < end) => return None,
+            Some(end) if now + PAUSE_MIN <= end + window => end + window,
+            _ => now,
+        };
+        let observed = (window / 2).min(end - now);
+        state.averages.late_starts.observe(observed);
+        state.second_half = Some(end - observed..end);
+        (now < end).then_some(end)
+    }
+
+    /// Notes that a poll has got a task, which had waited for `waited`.
+    pub fn task_started(&self, waited: Duration, now: Instant) {
+        let State { averages, second_half, .. } = &mut *self.node.0.lock();
+        let allowed = waited.min(TASK_WAIT_MAX).div_duration_f64(WINDOW_MAX) * TASK_WAIT_SHARE;
+        averages.backlog += (allowed - averages.backlog) * LATEST_WEIGHT;
+        if second_half.as_ref().is_some_and(|half| half.contains(&now)) {
+            averages.late_starts.add(1);
+        }
+    }
+
+    /// Notes the start of a commit with `changes` steps that write. `pressure` returns a number from 0 to 1. Returns
+    /// whether small batches are being delayed.
+    pub fn begin(&mut self, changes: usize, pressure: impl FnOnce() -> f64, now: Instant) -> bool {
+        self.set_busy(changes > 0, now);
+        (self.changes, self.began_at) = (changes, Some(now));
+        let mut state = self.node.0.lock();
+        state.advance(now);
+        if changes > 0 {
+            state.add_batch(changes);
+        }
+        let averages = &mut state.averages;
+        if averages.window_max() >= PAUSE_MIN {
+            averages.pressure += (pressure() - averages.pressure) * LATEST_WEIGHT;
+        }
+        averages.window() >= PAUSE_MIN
+    }
+
+    /// Notes the end of the commit, and whether another change waits. Call this before any reply is sent, or a single
+    /// caller's next change could count as concurrent.
+    pub fn end(&mut self, is_busy: bool, now: Instant) {
+        self.commit_time = self.began_at.map_or(Duration::ZERO, |at| now - at);
+        if self.changes > 0 {
+            let mut state = self.node.0.lock();
+            state.batches -= 1;
+            state.changes -= std::mem::take(&mut self.changes);
+        }
+        self.set_busy(is_busy, now);
+    }
+}
+
+impl Drop for ShardCommits {
     fn drop(&mut self) {
-        let mut state = self.of.0.lock();
-        state.batches -= 1;
-        state.changes -= self.changes;
+        self.end(false, Instant::now());
     }
 }
 
 impl State {
-    fn is_idle(&self, now: Instant) -> bool {
-        self.began_at.is_none_or(|at| now > at + IDLE_TIME)
+    /// Accounts for the time up to `now`. Shards read the clock before they lock, so that may be slightly in the past.
+    fn advance(&mut self, now: Instant) {
+        let passed = self.busy_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
+        if self.busy_shards > 0 {
+            self.averages.changes.observe(passed);
+            self.busy_at = self.busy_at.max(Some(now));
+        } else if passed > IDLE_TIME {
+            self.averages = Averages::default();
+        }
+    }
+
+    fn add_batch(&mut self, changes: usize) {
+        self.batches += 1;
+        self.changes += changes;
+        let concurrent = changes - usize::from(std::mem::take(&mut self.awaits_first_change));
+        self.averages.changes.add(concurrent);
+        let stretch = (self.batches as f64).min(self.changes as f64 / CHANGES_PER_STRETCH);
+        let extension = stretch.clamp(1.0, WINDOW_MAX.div_duration_f64(WINDOW_FULL)) - 1.0;
+        self.averages.extension += (extension - self.averages.extension) * LATEST_WEIGHT;
     }
 }
 
@@ -139,7 +239,28 @@ impl Averages {
 
     /// Returns the length of a window at the highest pressure.
     fn window_max(&self) -> Duration {
-        WINDOW_FULL.mul_f64((self.shared / (CHANGES_FULL - 1.0)).min(1.0) * (1.0 + self.extension))
+        let usual = WINDOW_FULL.mul_f64(self.changes.share_of(&CHANGE_RATES) * (1.0 + self.extension));
+        if usual < PAUSE_MIN {
+            return Duration::ZERO;
+        }
+        let starts_in_longest = (self.late_starts.0 * WINDOW_MAX.as_secs_f64()).max(1.0);
+        let enough = STARTS_ENOUGH * (1.0 + self.extension) / starts_in_longest;
+        usual.max(WINDOW_MAX.mul_f64(self.backlog.min(enough).min(1.0) * self.late_starts.share_of(&START_RATES)))
+    }
+}
+
+impl Rate {
+    fn observe(&mut self, time: Duration) {
+        self.0 *= (-time.div_duration_f64(RATE_PERIOD)).exp();
+    }
+
+    fn add(&mut self, events: usize) {
+        self.0 = (self.0 + events as f64 / RATE_PERIOD.as_secs_f64()).min(RATE_MAX);
+    }
+
+    /// Returns where the rate is within `rates`, from 0 to 1.
+    fn share_of(&self, rates: &Range<f64>) -> f64 {
+        ((self.0 - rates.start) / (rates.end - rates.start)).clamp(0.0, 1.0)
     }
 }
 
@@ -151,6 +272,15 @@ pub fn can_wait(ready: &ReadyQueue) -> bool {
         && !ready.iter().any(|message| matches!(message.body, Body::Input { respond: ReplyTo::Claim(_), .. }))
 }
 
+/// Returns whether a ready message is likely to write. A claim does not count, because even a single workflow's claim
+/// arrives while the change that adds its task is in flight.
+pub fn has_change(ready: &ReadyQueue) -> bool {
+    ready.iter().any(|message| {
+        matches!(&message.body, Body::Input { input, respond: ReplyTo::Caller(_) | ReplyTo::Discard }
+            if Properties::of(input).lane != Lane::Reads)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use bristlecone_proto::entity::{EntityId, Wake, input};
@@ -159,63 +289,145 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
+    const LONG: Duration = Duration::from_secs(60);
 
-    /// Returns a node on which `shards` shards have committed together many times, with batches of these sizes.
-    fn node(shards: usize, sizes: &[usize], pressure: f64, now: Instant) -> GroupCommit {
-        let commits = GroupCommit::default();
-        for changes in sizes.iter().cycle().take(100) {
-            let together: Vec<_> = (0..shards).map(|_| commits.begin(*changes, || pressure, now)).collect();
-            drop(together);
+    struct Node {
+        shards: Vec<ShardCommits>,
+        pressure: f64,
+        now: Instant,
+    }
+
+    impl Node {
+        fn new(shards: usize, pressure: f64) -> Self {
+            let node = GroupCommit::default();
+            let shards = (0..shards).map(|_| ShardCommits::new(node.clone())).collect();
+            Self { shards, pressure, now: Instant::now() }
         }
-        commits
-    }
 
-    /// Returns the length of the node's windows, rounded to milliseconds.
-    fn window(shards: usize, sizes: &[usize], pressure: f64) -> Option<u128> {
-        let now = Instant::now();
-        let commits = node(shards, sizes, pressure, now);
-        assert_eq!(commits.pause_until(Duration::ZERO, now), None, "the first batch does not wait");
-        commits.pause_until(Duration::ZERO, now + MS).map(|until| (until - now + MS / 2).as_millis())
+        /// All shards commit `changes` each, together and within half a millisecond.
+        fn commit(&mut self, changes: usize, stays_busy: bool) {
+            for shard in &mut self.shards {
+                shard.begin(changes, || self.pressure, self.now);
+            }
+            self.now += MS / 2;
+            for shard in &mut self.shards {
+                shard.end(stays_busy, self.now);
+            }
+        }
+
+        /// For three seconds the node is always busy, and commits once in each `period`.
+        fn under_load(mut self, changes: usize, period: Duration) -> Self {
+            for _ in 0..3_000 / period.as_millis() {
+                self.now += period - MS / 2;
+                self.commit(changes, true);
+            }
+            self
+        }
+
+        /// Runs many windows, in which a task that has `waited` starts in each `period`, but only during the first
+        /// `share` of a pause.
+        fn with_tasks(mut self, waited: Duration, period: Duration, share: f64) -> Self {
+            let mut next = self.now;
+            for _ in 0..300 {
+                let end = self.shards[0].pause_until(self.now).unwrap_or(self.now);
+                while next < end {
+                    if next <= self.now + (end - self.now).mul_f64(share) {
+                        self.shards[0].task_started(waited, next);
+                    }
+                    next += period;
+                }
+                self.now = end;
+                self.commit(10, true);
+            }
+            self
+        }
+
+        /// Returns the length of a window, rounded to milliseconds.
+        fn window(&self) -> u128 {
+            (self.shards[0].node.0.lock().averages.window() + MS / 2).as_millis()
+        }
     }
 
     #[test]
-    fn the_window_grows_with_the_pressure_and_the_changes_in_flight() {
-        assert_eq!(window(1, &[], 1.0), None, "the first commit");
-        assert_eq!(window(1, &[1], 1.0), None, "a single caller");
-        assert_eq!(window(1, &[1, 2, 1, 1], 1.0), None, "callers that rarely meet");
-        assert_eq!(window(1, &[2], 1.0), Some(5));
-        assert_eq!(window(1, &[20], 0.0), None, "spare CPU time");
-        assert_eq!(window(1, &[20], 0.5), Some(5));
-        assert_eq!(window(1, &[20], 1.0), Some(10));
-        let burst = [[1_000; 70].as_slice(), &[1; 30]].concat();
-        assert_eq!(window(1, &burst, 1.0), None, "the other callers have left");
+    fn the_window_grows_with_the_pressure_and_the_rate_whatever_the_size_of_batches() {
+        let window = |pressure, changes, period| Node::new(1, pressure).under_load(changes, period * MS).window();
+        assert_eq!([window(1.0, 1, 2), window(1.0, 5, 10)], [10, 10]);
+        assert_eq!([window(1.0, 1, 5), window(1.0, 4, 20)], [6, 6]);
+        assert_eq!(window(1.0, 1, 50), 0, "callers that rarely meet");
+        assert_eq!([window(0.0, 20, 10), window(0.5, 20, 10)], [0, 5]);
     }
 
     #[test]
-    fn the_changes_of_all_shards_count_and_many_of_them_stretch_the_window() {
-        assert_eq!(window(5, &[1], 1.0), Some(11), "a few callers");
-        assert!(window(8, &[4], 1.0).is_some_and(|window| (25..=30).contains(&window)));
-        assert_eq!(window(8, &[4], 0.0), None, "spare CPU time");
+    fn a_single_caller_never_waits_even_beside_readers_and_with_a_backlog() {
+        let mut node = Node::new(1, 1.0);
+        for changes in [1, 0].repeat(500) {
+            node.shards[0].task_started(1_000 * MS, node.now);
+            assert_eq!(node.shards[0].pause_until(node.now), None);
+            assert_eq!(node.shards[0].node.linger(node.now), Duration::ZERO);
+            node.commit(changes, false);
+        }
     }
 
     #[test]
-    fn all_shards_pause_until_the_same_instant_unless_their_commits_are_slow() {
-        let now = Instant::now();
-        let commits = node(1, &[20], 1.0, now);
-        assert_eq!(commits.pause_until(MS, now), None);
-        let end = commits.pause_until(MS, now + 2 * MS).expect("a pause");
-        assert_eq!(commits.pause_until(MS, now + 7 * MS), Some(end));
-        assert_eq!(commits.pause_until(10 * MS, now + 7 * MS), None, "a slow disk");
-        assert_eq!(commits.pause_until(MS, end + MS / 2), None, "the others have only just begun");
-        assert_eq!(commits.pause_until(MS, end + 2 * MS), Some(end + (end - now)));
+    fn a_burst_is_forgotten_when_the_node_is_idle_or_one_caller_is_left() {
+        let after_burst = || {
+            let mut node = Node::new(1, 1.0).under_load(1_000, MS).with_tasks(LONG, 9 * MS, 1.0);
+            node.commit(1, false);
+            node
+        };
+        let idle = after_burst();
+        assert_eq!([200, 202].map(|later| idle.shards[0].pause_until(idle.now + later * MS)), [None; 2]);
+
+        let mut node = after_burst();
+        let end = node.now + 1_000 * MS;
+        while node.now < end {
+            node.shards[0].set_busy(true, node.now);
+            node.now = node.shards[0].pause_until(node.now).unwrap_or(node.now);
+            node.commit(1, false);
+        }
+        assert_eq!(node.window(), 0);
     }
 
     #[test]
-    fn an_idle_node_forgets_its_last_burst() {
-        let burst = Instant::now();
-        let (commits, later) = (node(8, &[100], 1.0, burst), burst + 2 * IDLE_TIME);
-        assert!(!commits.begin(1, || 1.0, later).is_saving_cpu);
-        assert_eq!([later, later + 2 * MS].map(|now| commits.pause_until(Duration::ZERO, now)), [None; 2]);
+    fn a_backlog_lengthens_the_window_only_while_workers_keep_taking_tasks() {
+        let window = |waited, period, share| Node::new(1, 1.0).with_tasks(waited, period * MS, share).window();
+        assert_eq!([5, 60, 100, 60_000].map(|waited| window(waited * MS, 9, 1.0)), [10, 15, 25, 25]);
+        assert_eq!(window(LONG, 9, 0.4), 10, "a worker that waits for its completions");
+        assert_eq!(window(LONG, 1, 1.0), 10, "batches that are large enough");
+        assert_eq!(Node::new(1, 1.0).with_tasks(LONG, 9 * MS, 1.0).with_tasks(LONG, 9 * MS, 0.4).window(), 10);
+        assert_eq!(Node::new(1, 0.0).with_tasks(LONG, 9 * MS, 1.0).window(), 0, "spare CPU time");
+    }
+
+    #[test]
+    fn many_changes_in_many_shards_stretch_the_window_up_to_its_limit() {
+        assert_eq!(Node::new(4, 1.0).under_load(1, 10 * MS).window(), 10, "a few callers");
+        assert!((21..=25).contains(&Node::new(8, 1.0).under_load(4, 10 * MS).window()));
+        let node = Node::new(100, 1.0).with_tasks(LONG, 9 * MS, 1.0);
+        assert_eq!(node.window(), 25);
+        assert!((4 * MS..=5 * MS).contains(&node.shards[0].node.linger(node.now)), "30 ms in all");
+    }
+
+    #[test]
+    fn all_shards_pause_until_the_same_instant_and_commit_once_unless_their_commits_are_slow() {
+        let Node { mut shards, now, .. } = Node::new(2, 1.0).under_load(2, 2 * MS);
+        assert_eq!(shards[0].pause_until(now), None, "the first batch");
+        let end = shards[0].pause_until(now + 2 * MS).expect("a pause");
+        assert_eq!(shards[1].pause_until(now + 7 * MS), Some(end));
+        shards[0].begin(1, || 1.0, end);
+        shards[0].end(true, end + MS / 2);
+        assert_eq!(shards[1].pause_until(end + MS / 2), None, "the other has only just begun");
+        assert!(shards[0].pause_until(end + MS / 2).is_some_and(|next| next > end + 9 * MS), "a second entry");
+        shards[1].begin(1, || 1.0, end + MS / 2);
+        shards[1].end(true, end + 12 * MS);
+        assert_eq!(shards[1].pause_until(end + 12 * MS), None, "a slow disk");
+    }
+
+    #[test]
+    fn a_shard_whose_epoch_ends_leaves_nothing_in_flight() {
+        let mut node = Node::new(2, 1.0);
+        node.shards.pop().expect("a shard").begin(5, || 1.0, node.now);
+        let state = node.shards[0].node.0.lock();
+        assert_eq!((state.busy_shards, state.batches, state.changes), (0, 0, 0));
     }
 
     #[test]

@@ -231,6 +231,8 @@ pub struct ShardContext {
     pub wide_batches: WideBatches,
     /// Aligns the commits of this node's shards.
     pub group_commit: GroupCommit,
+    /// Replaces the measured CPU pressure, in a simulation.
+    pub fixed_cpu_pressure: Option<f64>,
     /// Continues the traces of polls.
     pub tracer: Tracer,
 }
@@ -238,7 +240,9 @@ pub struct ShardContext {
 impl ShardContext {
     /// Returns how scarce CPU time is, from 0 to 1.
     fn cpu_pressure(&self) -> f64 {
-        if self.test_clock.is_some() {
+        if let Some(pressure) = self.fixed_cpu_pressure {
+            pressure
+        } else if self.test_clock.is_some() {
             // A commit in memory costs too little to be worth delaying.
             0.0
         } else if self.tasks.has_threads() {
@@ -446,6 +450,7 @@ fn input_bytes(input: &Input) -> usize {
 pub struct Shards {
     by_group: Arc<RwLock<BTreeMap<u64, Shard>>>,
     backpressure: Arc<backpressure::Backpressure>,
+    group_commit: GroupCommit,
 }
 
 impl Shards {
@@ -466,6 +471,11 @@ impl Shards {
     /// Returns the local replica of a group.
     pub fn get(&self, group_id: u64) -> Option<Shard> {
         self.by_group.read().get(&group_id).cloned()
+    }
+
+    /// Returns what aligns the commits of these shards.
+    pub fn group_commit(&self) -> &GroupCommit {
+        &self.group_commit
     }
 
     /// Returns all local replicas.

@@ -9,6 +9,7 @@ mod archival;
 mod backlogs;
 mod backup_upkeep;
 mod batch;
+mod batching;
 mod blocked_starts;
 mod bootstrap;
 mod callbacks;
@@ -99,6 +100,11 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("offer-from-failed-batch", Some(Bug::FailedOfferClaimed)),
     ("offer-during-slow-commit", Some(Bug::EarlyClaimsKept)),
     ("remote-broker", None),
+    ("batching-one-at-a-time", None),
+    ("batching-steady", None),
+    ("batching-with-backlog", None),
+    ("batching-with-2-slots", None),
+    ("batching-with-20-slots", None),
     ("clock-jump", Some(Bug::WallClock)),
     ("limit-across-failovers", Some(Bug::PermitsForgotten)),
     ("limit-across-failovers", Some(Bug::SilentShardUncounted)),
@@ -269,6 +275,11 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 early_offers::during_slow_commit(&TestCluster::with_full_caches(seed, 2).await?).await
             }
             "remote-broker" => remote_broker::costs_no_round_trip(&TestCluster::with_full_caches(seed, 1).await?).await,
+            "batching-one-at-a-time" => batching::one_at_a_time(seed).await,
+            "batching-steady" => batching::steady(seed).await,
+            "batching-with-backlog" => batching::with_backlog(seed).await,
+            "batching-with-2-slots" => batching::with_few_slots(seed, 2).await,
+            "batching-with-20-slots" => batching::with_few_slots(seed, 20).await,
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
             "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,
             "workflow-limit" => workflow_limits::across_changes(&TestCluster::with_full_caches(seed, 3).await?).await,

@@ -100,6 +100,7 @@ pub(super) const METRICS: &[Metric] = &[
     .transient(),
     counter("peer_received_bytes", "Bytes that this node received from the peer.").by(&["peer"]).transient(),
     counter("peer_sent_bytes", "Bytes that this node sent to all other nodes."),
+    counter("peer_writes", "Writes to the connections with other nodes. Under load, each carries several messages."),
     counter("metadata_barrier_failures", "Times that this node could not confirm that its metadata is current."),
     counter("internal_retries", "Retries of the node's own operations.").by(&["operation"]).on_first_use(),
     counter("join_retries", "Rounds in which a new node asked all its seeds and had to keep waiting."),

@@ -18,7 +18,7 @@ pub(super) const METRICS: &[Metric] = &[
         .by(&["limit"])
         .zeroed(&[&["entity", "lane"]]),
     counter("shard_namespace_deferrals", "Times that a namespace filled a batch and had to wait for the others."),
-    counter("shard_commits_delayed", "Small batches that waited up to 30 ms for more requests, to save CPU time."),
+    counter("shard_commits_delayed", "Small batches that waited up to 25 ms for more requests, to save CPU time."),
     counter("shard_tasks_without_barrier", "Workflow tasks that were delivered without waiting for a quorum."),
     counter("shard_steps_over_limit", "State transitions that exceeded a storage limit."),
     gauge("namespace_stored_bytes", "Bytes that a namespace stores. Every node reports the total.").by(&["namespace"]),

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Actor;
 use crate::shard::delivery::finish_claim;
-use crate::shard::group_commit::can_wait;
+use crate::shard::group_commit::{can_wait, has_change};
 use crate::shard::pending::{Effects, PostCommit};
 use crate::shard::status::EpochEndReason;
 use crate::shard::traced::Commit;
@@ -22,11 +22,18 @@ impl Actor {
     /// Lets a small batch wait for more messages, if `group_commit.rs` allows it. Soft starts are delivered meanwhile.
     pub(super) async fn wait_for_more_messages(&mut self) {
         if can_wait(&self.ready)
-            && let Some(until) = self.ctx.group_commit.pause_until(self.commit_time, Instant::now())
+            && let Some(until) = self.commits.pause_until(Instant::now())
         {
             self.meters.commits_delayed.increment(1);
             let mut pause = pin!(sleep_until(until));
-            while can_wait(&self.ready) && self.load_once(pause.as_mut()).await.is_none() {}
+            self.delayed_outcomes = Some(Vec::new());
+            while can_wait(&self.ready) {
+                self.commits.set_busy(has_change(&self.ready), Instant::now());
+                if self.load_once(pause.as_mut()).await.is_some() {
+                    break;
+                }
+            }
+            self.delayed_outcomes = None;
         }
     }
 
@@ -36,6 +43,7 @@ impl Actor {
         // No import is decided before the batch is applied.
         self.imported_in_batch.clear();
         if self.pending.is_empty() {
+            self.commits.set_busy(false, Instant::now());
             return Ok(());
         }
         let (rows, meta_index, effects) = self.pending.take();
@@ -51,20 +59,18 @@ impl Actor {
             audit = Some((log, first));
         }
         let began_at = self.ctx.clocks.wall();
-        let started = Instant::now();
-        let in_flight = self.ctx.group_commit.begin(effects.touched.len(), || self.ctx.cpu_pressure(), started);
+        let is_saving_cpu = self.commits.begin(effects.touched.len(), || self.ctx.cpu_pressure(), Instant::now());
         let traced = effects.requests().any(|trace| trace.is_some()).then(|| (Instant::now(), rows.bytes_len()));
         let proposed_at = (!rows.is_empty()).then(Instant::now);
         let commit = self.proposer.commit(rows, meta_index, self.time.last());
-        if !in_flight.is_saving_cpu {
+        if !is_saving_cpu {
             self.offer_early();
         }
         let outcome = self.load_during(commit).await;
-        drop(in_flight);
+        self.commits.end(outcome.is_ok() && has_change(&self.ready), Instant::now());
         if let Some((log, first)) = audit {
             log.finish_removals(first, &effects.audited, outcome.is_ok());
         }
-        self.commit_time = started.elapsed();
         if let Some((began, bytes)) = traced {
             trace_commit(&effects, began, bytes, &outcome);
         }

@@ -60,7 +60,7 @@ impl Actor {
         if is_ending || self.is_held || meta.is_held() {
             return;
         }
-        self.early_offers.until = Some(Instant::now() + (2 * self.commit_time).clamp(WAIT_MIN, WAIT_MAX));
+        self.early_offers.until = Some(Instant::now() + (2 * self.commits.commit_time()).clamp(WAIT_MIN, WAIT_MAX));
         for mut offer in self.backlog.take_early_offers(self.proposer.group().id(), &meta) {
             for task in &mut offer.tasks {
                 task.is_early = true;

@@ -22,6 +22,7 @@ use crate::shard::clock::ShardTime;
 use crate::shard::deadlines::Deadlines;
 use crate::shard::due_calls::DueCalls;
 use crate::shard::due_runs::DueRuns;
+use crate::shard::group_commit::ShardCommits;
 use crate::shard::mailbox::{Mailbox, ShardMessage};
 use crate::shard::memory::CacheBudget;
 use crate::shard::outbox::{Outbox, OutboxPage};
@@ -86,7 +87,8 @@ impl Actor {
             ready: Default::default(),
             pending: Default::default(),
             early_offers: Default::default(),
-            commit_time: Default::default(),
+            commits: ShardCommits::new(ctx.group_commit.clone()),
+            delayed_outcomes: None,
             quotas: ctx.quotas.lead(extent, epoch.id().term),
             proposer: Proposer::new(group, epoch),
             inherited_starts: Default::default(),

@@ -1,5 +1,7 @@
 //! Handles claims: starts a task that a broker matched with a poll, and prepares its delivery.
 
+use std::time::Duration;
+
 use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::time::nanos;
 use bristlecone_machine::versioning;
@@ -8,6 +10,7 @@ use bristlecone_proto::entity::{EntityId, Input, WorkflowTaskStarted};
 use bristlecone_proto::node::WorkflowDelivery;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::{node, record};
+use tokio::time::Instant;
 
 use crate::shard::actor::Actor;
 use crate::shard::delivery::Delivery;
@@ -87,6 +90,8 @@ impl Actor {
             (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(entity))
         });
         self.backlog.on_dispatched(&claim.queue);
+        let waited = self.now().saturating_sub(claim.task.scheduled_time.as_ref().map_or(i64::MAX, nanos));
+        self.commits.task_started(Duration::from_nanos(u64::try_from(waited).unwrap_or(0)), Instant::now());
         let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
         Delivery::Workflow(Box::new(WorkflowDelivery { started: Some(started), events: None, queries }))
     }

@@ -41,7 +41,12 @@ impl Actor {
             return Some(ShardMessage { entity, body, deadline });
         };
         self.meters.tasks_without_barrier.increment(1);
-        finish_claim(&self.ctx, &self.mailbox, self.proposer.group().id(), *claim, Outcome::Started, Some(delivery));
+        // The broker of a sticky queue must know at once whether the worker still has a poll.
+        let (group_id, can_wait) = (self.proposer.group().id(), !claim.task.sticky);
+        let report = finish_claim(&self.ctx, &self.mailbox, group_id, *claim, Outcome::Started, Some(delivery));
+        if let Some(delayed) = self.delayed_outcomes.as_mut().filter(|_| can_wait) {
+            delayed.push(report);
+        }
         None
     }
 
