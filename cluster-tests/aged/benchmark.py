@@ -4,7 +4,9 @@ import argparse
 import contextlib
 import datetime
 import json
+import os
 import shutil
+import subprocess
 import tempfile
 import time
 from pathlib import Path
@@ -218,16 +220,31 @@ def build_store(options):
 def run_steps(options):
     if unknown := set(options.steps) - set(Benchmark.STEPS):
         raise SystemExit(f"unknown steps: {', '.join(unknown)}")
-    if not (Path(options.directory) / "filled.json").exists():
-        raise SystemExit(f"{options.directory} has no complete store; run the command `build` first")
-    with AgedCluster(options.directory, options.memory) as cluster:
-        cluster.wait_for_scrub()
+    with started(options) as cluster:
         benchmark = Benchmark(cluster, options)
         for step in options.steps or Benchmark.STEPS:
             if problem := benchmark.problem_with(step):
                 raise SystemExit(f"cannot run the step {step}: {problem}")
             print(f"\n== {step}")
             getattr(benchmark, step)()
+
+
+def serve(options):
+    with started(options) as cluster:
+        addresses = ",".join(cluster.address(n) for n in cluster.processes)
+        pids = ",".join(str(process.pid) for process in cluster.processes.values())
+        ended = subprocess.run(options.command, env=os.environ | {"AGED_ADDRESSES": addresses, "AGED_PIDS": pids})
+    raise SystemExit(ended.returncode)
+
+
+@contextlib.contextmanager
+def started(options):
+    """Runs the nodes of a complete store, and waits for their scrub, which would distort a measurement."""
+    if not (Path(options.directory) / "filled.json").exists():
+        raise SystemExit(f"{options.directory} has no complete store; run the command `build` first")
+    with AgedCluster(options.directory, options.memory) as cluster:
+        cluster.wait_for_scrub()
+        yield cluster
 
 
 def store_payloads(options):
@@ -263,10 +280,15 @@ def parse(arguments=None):
     bench.add_argument("--absence", type=int, default=3_600, help=f"seconds of {RATE} workflows (default: %(default)s)")
     bench.set_defaults(run=run_steps)
 
+    serving = commands.add_parser("serve", help="run the nodes of such a store for the time of a command")
+    serving.add_argument("directory")
+    serving.add_argument("command", nargs="+", help="gets the variables AGED_ADDRESSES and AGED_PIDS; put -- before it")
+    serving.set_defaults(run=serve)
+
     payloads = commands.add_parser("payloads", help="fill a temporary node with payloads of 16 KiB, at full speed")
     payloads.add_argument("--gib", type=float, default=20, help="default: %(default)s")
     payloads.set_defaults(run=store_payloads)
-    for command in (bench, payloads):
+    for command in (bench, serving, payloads):
         command.add_argument("--memory", default="1GiB", help="the limit of each node (default: %(default)s)")
     return parser.parse_args(arguments)
 

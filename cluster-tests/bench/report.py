@@ -1,6 +1,6 @@
-"""Generates the plots and tables of the benchmarks page and the capacity guide from the results of a comparison.
+"""Generates the plots and tables of the README, the benchmarks page and the capacity guide from a comparison.
 
-usage: report.py RESULTS DOCS
+usage: report.py RESULTS REPOSITORY
 
 RESULTS has one JSON object per line: first the setup, then the output of the load generators. In the pages, the text
 between `<!-- generated: NAME -->` and `<!-- end -->` is replaced.
@@ -45,11 +45,18 @@ class Point(NamedTuple):
     concurrency: int
     pollers: int = 8
     payload: int = 64
+    workers: int = 1
+    # The number of nodes over which the calls are spread.
+    nodes: int = 1
+    is_aged: bool = False
 
     def __str__(self):
         pollers = "" if self.pollers == 8 else f", {self.pollers} pollers"
         payload = "" if self.payload == 64 else f", {self.payload:,} bytes"
-        return f"{LOADS[self.load]}, {self.concurrency} at once{pollers}{payload}"
+        workers = "" if self.workers == 1 else f", {self.workers} workers"
+        nodes = "" if self.nodes == 1 else f", calls to {self.nodes} nodes"
+        store = ", aged store" if self.is_aged else ""
+        return f"{LOADS[self.load]}, {self.concurrency} at once{pollers}{payload}{workers}{nodes}{store}"
 
 
 SUMMARY = [
@@ -57,12 +64,24 @@ SUMMARY = [
     Point("noop", 20),
     Point("noop", 256),
     Point("noop", 256, pollers=2),
+    Point("noop", 256, workers=4),
+    Point("noop", 256, workers=4, nodes=3),
     Point("steps:1", 1),
     Point("steps:1", 20),
+    Point("steps:1", 20, is_aged=True),
     Point("steps:1", 256),
+    Point("steps:1", 256, workers=4),
+    Point("steps:1", 256, workers=4, nodes=3),
     Point("steps:10", 20),
     Point("calls:10", 20),
     Point("fan-out:100", 1),
+]
+README = [
+    Point("noop", 1),
+    Point("noop", 20),
+    Point("noop", 256),
+    Point("noop", 256, workers=4, nodes=3),
+    Point("steps:10", 20),
 ]
 
 
@@ -73,13 +92,15 @@ class Results:
         self.setup, *lines = map(json.loads, path.read_text().splitlines())
         self.rounds = defaultdict(list)
         for line in lines:
-            self.rounds[line["system"], Point(*(line[field] for field in Point._fields))].append(line)
+            is_aged = line["system"] == "Aged"
+            point = Point(**{field: line[field] for field in Point._fields if field in line}, is_aged=is_aged)
+            self.rounds[OURS if is_aged else line["system"], point].append(line)
         self.systems = [system for system in STYLES if any(line["system"] == system for line in lines)]
 
     def values(self, system, point, metric):
         """Returns one value per round, or none if the point was not measured."""
         if system == "Restate":
-            point = point._replace(pollers=0)
+            point = point._replace(pollers=0, workers=1)
         else:
             # Every activity is dispatched, so the two loads are the same.
             point = point._replace(load=point.load.replace("calls", "steps"))
@@ -89,6 +110,9 @@ class Results:
         values = self.values(system, point, metric)
         return statistics.median(values) if values else None
 
+    def measured(self, points, system=OURS):
+        return [point for point in points if self.values(system, point, "per_second")]
+
     def sweep(self, load, field):
         """Returns our points of a load that differ in one field. Pollers are varied at the highest concurrency."""
         fixed = Point(load, 256)
@@ -97,17 +121,17 @@ class Results:
 
 
 def main():
-    results, docs = Results(Path(sys.argv[1])), Path(sys.argv[2])
+    results, docs = Results(Path(sys.argv[1])), Path(sys.argv[2]) / "docs"
     if OURS not in results.systems:
         sys.exit(f"the results have no measurement of {OURS}")
     plot(results, "concurrency", "Workflows in flight", docs / "reference/benchmarks/concurrency.svg")
     plot(results, "pollers", "Pollers per task type", docs / "reference/benchmarks/pollers.svg")
-    for page in ("reference/benchmarks.md", "operate/capacity.md"):
+    for page in ("../README.md", "reference/benchmarks.md", "operate/capacity.md"):
         fill(docs / page, results)
 
 
 def fill(page, results):
-    sections = {each.__name__: each for each in (setup, summary, losses, pollers, fan_out, costs, sizes)}
+    sections = {each.__name__: each for each in (setup, overview, summary, losses, pollers, fan_out, costs, sizes)}
 
     def section(match):
         return f"<!-- generated: {match[1]} -->\n{sections[match[1]](results)}\n<!-- end -->"
@@ -163,15 +187,29 @@ def setup(results):
     )
 
 
+def overview(results):
+    return comparison(results, README, "{cpu} ms, {rate}/s")
+
+
 def summary(results):
+    text = comparison(results, SUMMARY, "{cpu} ms, {rate}/s ({p50}, {p99})")
+    if any(point.is_aged for point in results.measured(SUMMARY)):
+        runs = int(results.setup["aged_runs"])
+        text += f"\n\nThe [aged store](../operate/capacity.md#a-large-store) has {runs:,} runs on each of three nodes."
+    return text
+
+
+def comparison(results, points, template):
     def cell(system, point):
+        if not results.measured([point], system):
+            return "not measured"
         cpu, rate, p50, p99 = (
             number(results.median(system, point, metric))
             for metric in ("server_cpu_ms", "per_second", "p50_ms", "p99_ms")
         )
-        return f"{cpu} ms, {rate}/s ({p50}, {p99})"
+        return template.format(cpu=cpu, rate=rate, p50=p50, p99=p99)
 
-    rows = [[point, *(cell(system, point) for system in results.systems)] for point in SUMMARY]
+    rows = [[point, *(cell(system, point) for system in results.systems)] for point in results.measured(points)]
     return table(["Load", *results.systems], rows)
 
 
@@ -182,7 +220,7 @@ def losses(results):
 
     rows = []
     for system in (system for system in results.systems if system not in (OURS, "Baseline")):
-        for point in SUMMARY:
+        for point in results.measured(results.measured(SUMMARY), system):
             factors = [ratio(system, point, metric) for metric in METRICS]
             if max(factors) > NOISE:
                 rows.append([point, system, *(f"{each:.1f} ×" if each > NOISE else "" for each in factors)])

@@ -137,6 +137,26 @@ fn warnings_begin_with_literal_text() {
     assert_none(server.filter(|(_, text)| has_one(text)).map(|(name, _)| name).collect());
 }
 
+/// No test runs the benchmarks' scripts, and shellcheck takes an unknown function for a program.
+#[test]
+fn scripts_call_only_defined_functions() {
+    let read = |name: &str| fs::read_to_string(root().join(name)).unwrap_or_default();
+    let is_function = |word: &&str| word.contains('_') && word.chars().all(|it| it.is_ascii_lowercase() || it == '_');
+    let mut undefined = Vec::new();
+    for (name, _) in files().into_iter().filter(|(name, _)| name.starts_with("scripts/")) {
+        let text = read(&name);
+        if !text.starts_with("#!/usr/bin/env bash") {
+            continue;
+        }
+        let needs = if text.contains("/needs.sh\"") { read("scripts/needs.sh") } else { String::new() };
+        let known = [text.clone(), read("scripts/lib.sh"), needs].concat();
+        let commands = text.lines().flat_map(|line| line.split(" && ")).flat_map(|part| part.split(" || "));
+        let called = commands.filter_map(|command| command.split_whitespace().next()).filter(is_function);
+        undefined.extend(called.filter(|it| !known.contains(&format!("{it}() "))).map(|it| format!("{name}: {it}")));
+    }
+    assert_none(undefined);
+}
+
 #[test]
 fn no_file_exceeds_the_line_limit() {
     let long = sources().into_iter().filter(|(_, text)| text.lines().count() > LINES_MAX);

@@ -17,6 +17,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -26,22 +27,45 @@ const payloadMin = 8
 // Execute starts a workflow with a new id, and waits for its result.
 type Execute func(ctx context.Context, id string, job Job) (string, error)
 
-// Open connects to the system and starts a worker. The second result stops the worker. With zero pollers the SDK's
-// default applies.
-type Open func(pollers int) (Execute, func(), error)
+// Setup describes the clients and workers of a measurement.
+type Setup struct {
+	// Of each worker and task type. Zero stands for the SDK's default, or for a system without pollers.
+	Pollers int `json:"pollers"`
+	Workers int `json:"workers"`
+	// The calls take turns over this many of the server's addresses, as behind a load balancer.
+	Nodes int `json:"nodes"`
+}
+
+// Addresses returns those of a list, separated by commas, that get the calls. It fails if the list is too short.
+func (s Setup) Addresses(list string) ([]string, error) {
+	all := strings.Split(list, ",")
+	if len(all) < s.Nodes {
+		return nil, fmt.Errorf("-nodes is %d, but %q has only %d addresses", s.Nodes, list, len(all))
+	}
+	return all[:s.Nodes], nil
+}
+
+// RoundRobin returns a function that yields the items in turn, and is safe for concurrent use.
+func RoundRobin[T any](items []T) func() T {
+	var calls atomic.Uint64
+	return func() T { return items[calls.Add(1)%uint64(len(items))] }
+}
+
+// Open connects to the system and starts the workers. The second result stops them.
+type Open func(setup Setup) (Execute, func(), error)
 
 type options struct {
 	system                    string
 	loads                     []Load
 	concurrencies, pollers    []int
-	pids                      []int
+	workers, nodes, pids      []int
 	payload, rounds           int
 	warmup, duration, timeout time.Duration
 	json                      bool
 }
 
-// Main parses the command line, and measures each combination of load, concurrency and pollers. It exits with status
-// 1 as soon as a workflow fails, times out or returns a wrong result.
+// Main parses the command line, and measures each combination of load, concurrency and setup. It exits with status 1
+// as soon as a workflow fails, times out or returns a wrong result.
 func Main(system string, hasPollers bool, open Open) {
 	log.SetFlags(0)
 	o := parseOptions(system, hasPollers)
@@ -51,8 +75,8 @@ func Main(system string, hasPollers bool, open Open) {
 	for range o.rounds {
 		for _, load := range o.loads {
 			for _, concurrency := range o.concurrencies {
-				for _, pollers := range o.pollers {
-					point := point{o.system, load.String(), concurrency, pollers, o.payload}
+				for _, setup := range o.setups() {
+					point := point{o.system, load.String(), concurrency, setup, o.payload}
 					result, err := o.measure(open, load, point)
 					if err != nil {
 						log.Fatalf("%s with concurrency %d failed: %v", load, concurrency, err)
@@ -64,13 +88,26 @@ func Main(system string, hasPollers bool, open Open) {
 	}
 }
 
+func (o options) setups() (setups []Setup) {
+	for _, pollers := range o.pollers {
+		for _, workers := range o.workers {
+			for _, nodes := range o.nodes {
+				setups = append(setups, Setup{pollers, workers, nodes})
+			}
+		}
+	}
+	return setups
+}
+
 func parseOptions(system string, hasPollers bool) options {
-	o := options{loads: []Load{{Kind: Noop}}, concurrencies: []int{20}, pollers: []int{0}}
+	o := options{loads: []Load{{Kind: Noop}}, concurrencies: []int{20}, pollers: []int{0}, workers: []int{1}, nodes: []int{1}}
 	listFlag(&o.loads, parseLoad, "load", "`list` of noop, steps:N, calls:N and fan-out:N (default noop)")
 	listFlag(&o.concurrencies, atLeast(1), "concurrency", "`list` of numbers of workflows in flight (default 20)")
 	if hasPollers {
 		listFlag(&o.pollers, atLeast(2), "pollers", "`list` of numbers of pollers per task type (default: the SDK's)")
+		listFlag(&o.workers, atLeast(1), "workers", "`list` of numbers of workers on the task queue (default 1)")
 	}
+	listFlag(&o.nodes, atLeast(1), "nodes", "`list` of numbers of addresses over which calls are spread (default 1)")
 	listFlag(&o.pids, atLeast(1), "server-pids", "`list` of local server processes whose usage is reported (Linux)")
 	flag.StringVar(&o.system, "system", system, "name of the system in JSON output")
 	flag.IntVar(&o.payload, "payload", 64, "size of each input and result, in `bytes` of random Base64")
@@ -115,7 +152,7 @@ func atLeast(minimum int) func(string) (int, error) {
 }
 
 func (o options) measure(open Open, load Load, point point) (result, error) {
-	execute, stop, err := open(point.Pollers)
+	execute, stop, err := open(point.Setup)
 	if err != nil {
 		return result{}, fmt.Errorf("starting the worker: %w", err)
 	}

@@ -15,7 +15,7 @@ import (
 // measureWith runs one workflow of three steps on each of four clients.
 func measureWith(execute Execute, timeout time.Duration) (result, error) {
 	o := options{pids: []int{os.Getpid()}, payload: 64, timeout: timeout}
-	open := func(int) (Execute, func(), error) { return execute, func() {}, nil }
+	open := func(Setup) (Execute, func(), error) { return execute, func() {}, nil }
 	return o.measure(open, Load{Steps, 3}, point{Concurrency: 4})
 }
 

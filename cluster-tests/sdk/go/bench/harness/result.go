@@ -12,15 +12,14 @@ import (
 	"time"
 )
 
-const rowFormat = "%-13s %6v %7v %9v %8v %8v %8v %9v %9v %8v %8v %7v\n"
+const rowFormat = "%-13s %6v %7v %7v %5v %9v %8v %8v %8v %9v %9v %8v %8v %7v\n"
 
 // point identifies a measurement.
 type point struct {
 	System      string `json:"system"`
 	Load        string `json:"load"`
 	Concurrency int    `json:"concurrency"`
-	// Zero stands for the SDK's default, or for a system without pollers.
-	Pollers int `json:"pollers"`
+	Setup
 	Payload int `json:"payload"`
 }
 
@@ -75,8 +74,8 @@ func summarize(point point, latencies []time.Duration, before, after usage) resu
 }
 
 func printHeading() {
-	fmt.Printf(rowFormat, "load", "conc.", "pollers", "workflows", "per s", "p50 ms", "p99 ms", "client ms",
-		"server ms", "switches", "disk KiB", "RSS MiB")
+	fmt.Printf(rowFormat, "load", "conc.", "pollers", "workers", "nodes", "workflows", "per s", "p50 ms", "p99 ms",
+		"client ms", "server ms", "switches", "disk KiB", "RSS MiB")
 }
 
 func (r result) print(asJSON bool) {
@@ -93,7 +92,7 @@ func (r result) print(asJSON bool) {
 	if r.serverCost != nil {
 		server = []any{r.ServerCPU, r.Switches, r.WrittenKiB, r.ResidentMiB}
 	}
-	row := []any{r.Load, r.Concurrency, pollers, r.Workflows, r.PerSecond, r.P50, r.P99, r.ClientCPU}
+	row := []any{r.Load, r.Concurrency, pollers, r.Workers, r.Nodes, r.Workflows, r.PerSecond, r.P50, r.P99, r.ClientCPU}
 	fmt.Printf(rowFormat, append(row, server...)...)
 }
 

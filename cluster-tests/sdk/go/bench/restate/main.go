@@ -29,34 +29,48 @@ import (
 const registrationTimeout = 30 * time.Second
 
 var (
-	ingressURL = flag.String("ingress", "http://127.0.0.1:8080", "URL of the server's ingress")
+	ingressURL = flag.String("ingress", "http://127.0.0.1:8080", "`list` of the URLs of the nodes' ingresses")
 	adminURL   = flag.String("admin", "http://127.0.0.1:9070", "URL of the server's admin API")
 	listen     = flag.String("listen", "127.0.0.1:9080", "address on which the server reaches this program")
 )
 
 func main() {
 	// One deployment serves all measurements, and ends with the process.
-	deployed := sync.OnceValues(deploy)
-	harness.Main("Restate", false, func(int) (harness.Execute, func(), error) {
-		execute, err := deployed()
-		return execute, func() {}, err
+	deployed := sync.OnceValue(deploy)
+	harness.Main("Restate", false, func(setup harness.Setup) (harness.Execute, func(), error) {
+		if err := deployed(); err != nil {
+			return nil, nil, err
+		}
+		// The default client keeps two idle connections, and would open a new one for most requests.
+		pool := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 4096}}
+		execute, err := connect(setup, pool)
+		return execute, pool.CloseIdleConnections, err
 	})
 }
 
-func deploy() (harness.Execute, error) {
+func deploy() error {
 	if err := serve(); err != nil {
+		return err
+	}
+	return register()
+}
+
+func connect(setup harness.Setup, pool *http.Client) (harness.Execute, error) {
+	urls, err := setup.Addresses(*ingressURL)
+	if err != nil {
 		return nil, err
 	}
-	if err := register(); err != nil {
-		return nil, err
+	var clients []*ingress.Client
+	for _, url := range urls {
+		c := ingress.NewClient(url, ingress.WithHttpClient(pool))
+		if err := awaitDeployment(c); err != nil {
+			return nil, err
+		}
+		clients = append(clients, c)
 	}
-	// The default client keeps two idle connections, and would open a new one for most requests.
-	pool := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 4096}}
-	c := ingress.NewClient(*ingressURL, ingress.WithHttpClient(pool))
-	if err := awaitDeployment(c); err != nil {
-		return nil, err
-	}
+	next := harness.RoundRobin(clients)
 	return func(ctx context.Context, id string, job harness.Job) (string, error) {
+		c := next()
 		result, err := ingress.Workflow[harness.Job, string](c, "Bench", id, "run").Request(ctx, job)
 		// The ingress repeats a request when a partition's leader changes, and may find that it has already started.
 		var rejected interface{ Code() restate.Code }

@@ -11,6 +11,7 @@ import (
 	"flag"
 	"log/slog"
 	"os"
+	"slices"
 	"time"
 
 	"go.temporal.io/sdk/client"
@@ -18,12 +19,15 @@ import (
 	sdklog "go.temporal.io/sdk/log"
 	"go.temporal.io/sdk/worker"
 	"go.temporal.io/sdk/workflow"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/resolver"
+	"google.golang.org/grpc/resolver/manual"
 
 	"bristlecone/sdk/bench/harness"
 )
 
 var (
-	address   = flag.String("address", "", "gRPC address of the server (default: TEMPORAL_ADDRESS, or localhost:7233)")
+	address   = flag.String("address", "", "`list` of gRPC addresses (default: TEMPORAL_ADDRESS, or localhost:7233)")
 	namespace = flag.String("namespace", "", "namespace of the workflows (default: TEMPORAL_NAMESPACE, or default)")
 	gzip      = flag.Bool("gzip", true, "compress requests, as the SDK does by default")
 )
@@ -32,41 +36,74 @@ func main() {
 	harness.Main("Bristlecone", true, open)
 }
 
-// open uses a new connection and task queue, so that no poll of an earlier measurement receives a task.
-func open(pollers int) (harness.Execute, func(), error) {
-	logger := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError}))
-	options, err := envconfig.LoadClientOptions(envconfig.LoadClientOptionsRequest{DisableFile: true})
-	if err != nil {
-		return nil, nil, err
-	}
-	options.HostPort, options.Namespace = cmp.Or(*address, options.HostPort), cmp.Or(*namespace, options.Namespace)
-	options.Logger = sdklog.NewStructuredLogger(logger)
-	if !*gzip {
-		options.ConnectionOptions.GrpcCompression = &client.GrpcCompressionNone{}
-	}
-	c, err := client.Dial(options)
-	if err != nil {
-		return nil, nil, err
+// open uses new connections and a new task queue, so that no poll of an earlier measurement receives a task. Each
+// worker has a client of its own, and the workflows take turns over those.
+func open(setup harness.Setup) (harness.Execute, func(), error) {
+	var clients []client.Client
+	var stops []func()
+	stop := func() {
+		for _, each := range slices.Backward(stops) {
+			each()
+		}
 	}
 	queue := "bench-" + rand.Text()
-	w := worker.New(c, queue, worker.Options{
-		MaxConcurrentWorkflowTaskPollers: pollers,
-		MaxConcurrentActivityTaskPollers: pollers,
-	})
-	w.RegisterWorkflow(Bench)
-	w.RegisterActivity(Step)
-	if err := w.Start(); err != nil {
-		c.Close()
-		return nil, nil, err
+	for range setup.Workers {
+		c, err := dial(setup)
+		if err != nil {
+			stop()
+			return nil, nil, err
+		}
+		w := worker.New(c, queue, worker.Options{
+			MaxConcurrentWorkflowTaskPollers: setup.Pollers,
+			MaxConcurrentActivityTaskPollers: setup.Pollers,
+		})
+		w.RegisterWorkflow(Bench)
+		w.RegisterActivity(Step)
+		clients, stops = append(clients, c), append(stops, c.Close)
+		if err := w.Start(); err != nil {
+			stop()
+			return nil, nil, err
+		}
+		stops = append(stops, w.Stop)
 	}
+	next := harness.RoundRobin(clients)
 	execute := func(ctx context.Context, id string, job harness.Job) (result string, err error) {
-		run, err := c.ExecuteWorkflow(ctx, client.StartWorkflowOptions{ID: id, TaskQueue: queue}, Bench, job)
+		run, err := next().ExecuteWorkflow(ctx, client.StartWorkflowOptions{ID: id, TaskQueue: queue}, Bench, job)
 		if err == nil {
 			err = run.Get(ctx, &result)
 		}
 		return result, err
 	}
-	return execute, func() { w.Stop(); c.Close() }, nil
+	return execute, stop, nil
+}
+
+func dial(setup harness.Setup) (client.Client, error) {
+	logger := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError}))
+	options, err := envconfig.LoadClientOptions(envconfig.LoadClientOptionsRequest{DisableFile: true})
+	if err != nil {
+		return nil, err
+	}
+	addresses, err := setup.Addresses(cmp.Or(*address, options.HostPort))
+	if err != nil {
+		return nil, err
+	}
+	options.HostPort, options.Namespace = addresses[0], cmp.Or(*namespace, options.Namespace)
+	options.Logger = sdklog.NewStructuredLogger(logger)
+	if !*gzip {
+		options.ConnectionOptions.GrpcCompression = &client.GrpcCompressionNone{}
+	}
+	if len(addresses) > 1 {
+		// The SDK sends each call to the next address of a name.
+		var state resolver.State
+		for _, each := range addresses {
+			state.Addresses = append(state.Addresses, resolver.Address{Addr: each, ServerName: each})
+		}
+		nodes := manual.NewBuilderWithScheme("nodes")
+		nodes.InitialState(state)
+		options.HostPort = "nodes:///all"
+		options.ConnectionOptions.DialOptions = []grpc.DialOption{grpc.WithResolvers(nodes)}
+	}
+	return client.Dial(options)
 }
 
 // Bench is the workflow of all loads.
