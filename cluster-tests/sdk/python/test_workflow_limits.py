@@ -4,6 +4,7 @@ import asyncio
 import functools
 import json
 import subprocess
+import time
 from datetime import timedelta
 
 import pytest
@@ -264,6 +265,9 @@ async def test_a_key_with_room_begins_however_many_keys_are_at_their_limit():
         async def has_begun(id):
             return "TemporalWaitsForLimit" not in (await shop[id].describe()).search_attributes
 
+        async def wait_at_most(count):
+            return (await shop.client.count_workflows("WaitsForLimit = true")).count <= count
+
         await asyncio.gather(*[start_two_of_each(range(first, keys, 20)) for first in range(20)])
         await shop.start("new", key="new")
         await until(lambda: has_begun("new"))
@@ -275,7 +279,11 @@ async def test_a_key_with_room_begins_however_many_keys_are_at_their_limit():
             await until(functools.partial(has_begun, f"second{number}"))
         await until(lambda: shop.counts(running=keys + 1, waiting=keys - 3))
         await until(lambda: shop.limit("unset", "--all-types", "--all"))
-        await until(lambda: shop.are_waiting(""))
+        # Each run needs a write, so the bound applies to every few thousand of them, and not to all.
+        began = time.monotonic()
+        for left in reversed(range(0, keys, 5_000)):
+            await until(functools.partial(wait_at_most, left), interval=2 if IS_FULL else 0.1)
+        print(f"{keys} waiting runs began in {time.monotonic() - began:.0f} s")
 
 
 if IS_FULL:

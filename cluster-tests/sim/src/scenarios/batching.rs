@@ -26,7 +26,7 @@ const POLL_PERIOD_MIN: Duration = Duration::from_millis(1);
 const STEADY_PERIOD: Duration = Duration::from_micros(1_000_000 / 360);
 const SLOTS_PLENTY: usize = 1_000;
 /// The workflows before a measurement, and in it.
-const WARM_UP: u32 = 400;
+const WARM_UP: u32 = 550;
 const MEASURED: u32 = 500;
 const STARTED: &str = "measured workflow started";
 const FINISHED: &str = "measured workflow finished";
