@@ -97,7 +97,8 @@ struct State {
 struct Averages {
     /// The changes that arrive while the node is busy.
     changes: Rate,
-    /// The tasks that start in the second half of a window.
+    /// The tasks that start while the node is busy, and those that start in the second half of a window.
+    starts: Rate,
     late_starts: Rate,
     /// The window that the wait of started tasks allows, as a share of [`WINDOW_MAX`].
     backlog: f64,
@@ -165,9 +166,10 @@ impl ShardCommits {
 
     /// Notes that a poll has got a task, which had waited for `waited`.
     pub fn task_started(&self, waited: Duration, now: Instant) {
-        let State { averages, second_half, .. } = &mut *self.node.0.lock();
+        let State { averages, second_half, busy_shards, .. } = &mut *self.node.0.lock();
         let allowed = waited.min(TASK_WAIT_MAX).div_duration_f64(WINDOW_MAX) * TASK_WAIT_SHARE;
         averages.backlog += (allowed - averages.backlog) * LATEST_WEIGHT;
+        averages.starts.add(usize::from(*busy_shards > 0));
         if second_half.as_ref().is_some_and(|half| half.contains(&now)) {
             averages.late_starts.add(1);
         }
@@ -215,6 +217,7 @@ impl State {
         let passed = self.busy_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
         if self.busy_shards > 0 {
             self.averages.changes.observe(passed);
+            self.averages.starts.observe(passed);
             self.busy_at = self.busy_at.max(Some(now));
         } else if passed > IDLE_TIME {
             self.averages = Averages::default();
@@ -243,7 +246,7 @@ impl Averages {
         if usual < PAUSE_MIN {
             return Duration::ZERO;
         }
-        let starts_in_longest = (self.late_starts.0 * WINDOW_MAX.as_secs_f64()).max(1.0);
+        let starts_in_longest = (self.starts.0 * WINDOW_MAX.as_secs_f64()).max(1.0);
         let enough = STARTS_ENOUGH * (1.0 + self.extension) / starts_in_longest;
         usual.max(WINDOW_MAX.mul_f64(self.backlog.min(enough).min(1.0) * self.late_starts.share_of(&START_RATES)))
     }
@@ -394,6 +397,7 @@ mod tests {
         assert_eq!([5, 60, 100, 60_000].map(|waited| window(waited * MS, 9, 1.0)), [10, 15, 25, 25]);
         assert_eq!(window(LONG, 9, 0.4), 10, "a worker that waits for its completions");
         assert_eq!(window(LONG, 1, 1.0), 10, "batches that are large enough");
+        assert!(window(LONG, 2, 0.7) < 12, "a worker that runs out of slots late in a window");
         assert_eq!(Node::new(1, 1.0).with_tasks(LONG, 9 * MS, 1.0).with_tasks(LONG, 9 * MS, 0.4).window(), 10);
         assert_eq!(Node::new(1, 0.0).with_tasks(LONG, 9 * MS, 1.0).window(), 0, "spare CPU time");
     }
