@@ -114,6 +114,11 @@ fn sources() -> Vec<(String, String)> {
     texts().into_iter().filter(|(name, _)| name.ends_with(".rs")).collect()
 }
 
+/// Returns the text of a file in the tree, which is empty if the file cannot be read.
+fn read(name: &str) -> String {
+    fs::read_to_string(root().join(name)).unwrap_or_default()
+}
+
 #[track_caller]
 fn assert_none(found: Vec<String>) {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
@@ -140,7 +145,6 @@ fn warnings_begin_with_literal_text() {
 /// No test runs the benchmarks' scripts, and shellcheck takes an unknown function for a program.
 #[test]
 fn scripts_call_only_defined_functions() {
-    let read = |name: &str| fs::read_to_string(root().join(name)).unwrap_or_default();
     let is_function = |word: &&str| word.contains('_') && word.chars().all(|it| it.is_ascii_lowercase() || it == '_');
     let mut undefined = Vec::new();
     for (name, _) in files().into_iter().filter(|(name, _)| name.starts_with("scripts/")) {
@@ -308,7 +312,6 @@ fn process_tests_declare_their_tier() {
 
 #[test]
 fn guards_name_existing_functions_and_tests() {
-    let read = |name: &str| fs::read_to_string(root().join(name)).unwrap_or_default();
     let (mut tests, mut found) = (BTreeSet::new(), Vec::new());
     let texts = texts();
     for (_, text) in texts.iter().filter(|(name, _)| name.ends_with(".rs") || name.ends_with(".py")) {
