@@ -11,10 +11,14 @@
 //!   shards. The window grows with their rate, up to [`WINDOW_FULL`]. It must not follow the size of batches, because
 //!   that depends on the window: small batches would stay small.
 //!
-//! Two things make a window longer, but never longer than [`WINDOW_MAX`]:
+//! Three things make a window longer, but never longer than [`WINDOW_MAX`]:
 //! - Each shard pays for its own entry, so the window is stretched if many changes are spread over many shards.
+//! - Among many callers, some can wait while the others keep the CPU busy. There are at least as many callers as the
+//!   node has recently had changes in flight at once.
 //! - While tasks wait for polls, a prompt commit gains nothing. A worker that is short of slots has a backlog too, but
-//!   it waits for its completions. So this applies only while workers still take tasks in a window's second half.
+//!   it waits for its completions. Workers have at least as many slots as they have taken tasks between two commits.
+//!
+//! The last two rules count callers and slots instead of requiring a rate, so they also work on a slow machine.
 //!
 //! A shard whose commits take longer than a window does not pause. A pause only delays decisions, and is no different
 //! from a slow commit.
@@ -40,8 +44,11 @@ const LINGER_SHARE: f64 = 0.2;
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// The changes per busy second over which the window grows from nothing to [`WINDOW_FULL`].
 const CHANGE_RATES: Range<f64> = 100.0..280.0;
-/// The task starts per second, late in windows, over which a backlog goes from having no effect to its full one.
-const START_RATES: Range<f64> = 55.0..85.0;
+/// The changes per busy second over which callers and a backlog go from having no effect to their full one.
+const CONCURRENT_RATES: Range<f64> = 20.0..60.0;
+/// Only the callers and worker slots beyond these numbers may be waiting at the end of a window.
+const CALLERS_FEW: f64 = 4.0;
+const SLOTS_FEW: f64 = 2.0;
 /// A backlog lengthens a window only until this many tasks start in it. Each takes one of its worker's slots until its
 /// completion is committed, and larger batches save little more.
 const STARTS_ENOUGH: f64 = 3.5;
@@ -53,8 +60,11 @@ const CHANGES_PER_STRETCH: f64 = 4.0;
 const LATEST_WEIGHT: f64 = 0.125;
 /// The time over which a rate is averaged.
 const RATE_PERIOD: Duration = Duration::from_millis(250);
-/// Limits on a rate and on a task's wait, so that a burst is soon forgotten.
+/// The time in which a peak falls to about a third.
+const PEAK_PERIOD: Duration = Duration::from_secs(4);
+/// Limits on a rate, a peak and a task's wait, so that a burst is soon forgotten.
 const RATE_MAX: f64 = 450.0;
+const PEAK_MAX: usize = 10;
 const TASK_WAIT_MAX: Duration = Duration::from_millis(150);
 /// After this time without a change, earlier changes no longer count.
 const IDLE_TIME: Duration = Duration::from_millis(100);
@@ -88,18 +98,22 @@ struct State {
     /// The batches in flight that have changes, and the number of those.
     batches: usize,
     changes: usize,
+    /// The tasks that have started since a commit ended.
+    starts: usize,
     averages: Averages,
-    /// The second half of the current window, or of the last one. It begins no earlier than the window's first pause.
-    second_half: Option<Range<Instant>>,
+    /// The end of the current window, or of the last one.
+    window_end: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct Averages {
     /// The changes that arrive while the node is busy.
     changes: Rate,
-    /// The tasks that start while the node is busy, and those that start in the second half of a window.
+    /// The tasks that start while the node is busy.
     starts: Rate,
-    late_starts: Rate,
+    /// Lower bounds on the number of callers, and on that of the workers' slots.
+    callers: Peak,
+    slots: Peak,
     /// The window that the wait of started tasks allows, as a share of [`WINDOW_MAX`].
     backlog: f64,
     /// By how many times its own length the window is stretched.
@@ -111,6 +125,10 @@ struct Averages {
 /// Events per second of observed time, as an exponential moving average.
 #[derive(Debug, Default)]
 struct Rate(f64);
+
+/// The highest of recent counts, which decays with the observed time.
+#[derive(Debug, Default)]
+struct Peak(f64);
 
 impl GroupCommit {
     /// Returns for how long a call that this node forwards may wait to share a write. Its leader has a similar load, so
@@ -151,28 +169,25 @@ impl ShardCommits {
         if window < PAUSE_MIN.max(self.commit_time) {
             return None;
         }
-        let end = match state.second_half.as_ref().map(|half| half.end) {
+        let end = match state.window_end {
             Some(end) if now < end => return Some(end),
             // The other shards have just begun to commit. This one joins them, unless it has had its entry.
             Some(end) if now < end + PAUSE_MIN && self.began_at.is_none_or(|at| at < end) => return None,
             Some(end) if now + PAUSE_MIN <= end + window => end + window,
             _ => now,
         };
-        let observed = (window / 2).min(end - now);
-        state.averages.late_starts.observe(observed);
-        state.second_half = Some(end - observed..end);
+        state.window_end = Some(end);
         (now < end).then_some(end)
     }
 
     /// Notes that a poll has got a task, which had waited for `waited`.
-    pub fn task_started(&self, waited: Duration, now: Instant) {
-        let State { averages, second_half, busy_shards, .. } = &mut *self.node.0.lock();
+    pub fn task_started(&self, waited: Duration) {
+        let State { averages, starts, busy_shards, .. } = &mut *self.node.0.lock();
         let allowed = waited.min(TASK_WAIT_MAX).div_duration_f64(WINDOW_MAX) * TASK_WAIT_SHARE;
         averages.backlog += (allowed - averages.backlog) * LATEST_WEIGHT;
         averages.starts.add(usize::from(*busy_shards > 0));
-        if second_half.as_ref().is_some_and(|half| half.contains(&now)) {
-            averages.late_starts.add(1);
-        }
+        *starts += 1;
+        averages.slots.add(*starts);
     }
 
     /// Notes the start of a commit with `changes` steps that write. `pressure` returns a number from 0 to 1. Returns
@@ -198,6 +213,7 @@ impl ShardCommits {
         self.commit_time = self.began_at.map_or(Duration::ZERO, |at| now - at);
         if self.changes > 0 {
             let mut state = self.node.0.lock();
+            state.starts = 0;
             state.batches -= 1;
             state.changes -= std::mem::take(&mut self.changes);
         }
@@ -216,8 +232,7 @@ impl State {
     fn advance(&mut self, now: Instant) {
         let passed = self.busy_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
         if self.busy_shards > 0 {
-            self.averages.changes.observe(passed);
-            self.averages.starts.observe(passed);
+            self.averages.observe(passed);
             self.busy_at = self.busy_at.max(Some(now));
         } else if passed > IDLE_TIME {
             self.averages = Averages::default();
@@ -229,6 +244,7 @@ impl State {
         self.changes += changes;
         let concurrent = changes - usize::from(std::mem::take(&mut self.awaits_first_change));
         self.averages.changes.add(concurrent);
+        self.averages.callers.add(self.changes);
         let stretch = (self.batches as f64).min(self.changes as f64 / CHANGES_PER_STRETCH);
         let extension = stretch.clamp(1.0, WINDOW_MAX.div_duration_f64(WINDOW_FULL)) - 1.0;
         self.averages.extension += (extension - self.averages.extension) * LATEST_WEIGHT;
@@ -236,6 +252,14 @@ impl State {
 }
 
 impl Averages {
+    fn observe(&mut self, time: Duration) {
+        let [of_rates, of_peaks] = [RATE_PERIOD, PEAK_PERIOD].map(|period| (-time.div_duration_f64(period)).exp());
+        self.changes.0 *= of_rates;
+        self.starts.0 *= of_rates;
+        self.callers.0 *= of_peaks;
+        self.slots.0 *= of_peaks;
+    }
+
     fn window(&self) -> Duration {
         self.window_max().mul_f64(self.pressure)
     }
@@ -243,22 +267,34 @@ impl Averages {
     /// Returns the length of a window at the highest pressure.
     fn window_max(&self) -> Duration {
         let usual = WINDOW_FULL.mul_f64(self.changes.share_of(&CHANGE_RATES) * (1.0 + self.extension));
-        if usual < PAUSE_MIN {
-            return Duration::ZERO;
-        }
-        let starts_in_longest = (self.starts.0 * WINDOW_MAX.as_secs_f64()).max(1.0);
-        let enough = STARTS_ENOUGH * (1.0 + self.extension) / starts_in_longest;
-        usual.max(WINDOW_MAX.mul_f64(self.backlog.min(enough).min(1.0) * self.late_starts.share_of(&START_RATES)))
+        let for_callers = self.changes.time_for(self.callers.spare(CALLERS_FEW)).max(self.backlog);
+        let starts = self.slots.spare(SLOTS_FEW).min(STARTS_ENOUGH * (1.0 + self.extension));
+        // Workers whose tasks hardly wait are not short of slots.
+        let for_workers = self.starts.time_for(starts) + (1.0 - self.backlog).max(0.0);
+        let longer = for_callers.min(for_workers).min(1.0) * self.changes.share_of(&CONCURRENT_RATES);
+        usual.max(WINDOW_MAX.mul_f64(longer))
+    }
+}
+
+impl Peak {
+    fn add(&mut self, count: usize) {
+        self.0 = self.0.max(count.min(PEAK_MAX) as f64);
+    }
+
+    /// Returns how many may wait for a window, if a `few` are always needed.
+    fn spare(&self, few: f64) -> f64 {
+        (self.0 - few).max(0.0)
     }
 }
 
 impl Rate {
-    fn observe(&mut self, time: Duration) {
-        self.0 *= (-time.div_duration_f64(RATE_PERIOD)).exp();
-    }
-
     fn add(&mut self, events: usize) {
         self.0 = (self.0 + events as f64 / RATE_PERIOD.as_secs_f64()).min(RATE_MAX);
+    }
+
+    /// Returns the time that this many events take, as a share of [`WINDOW_MAX`].
+    fn time_for(&self, events: f64) -> f64 {
+        events / (self.0 * WINDOW_MAX.as_secs_f64()).max(1.0)
     }
 
     /// Returns where the rate is within `rates`, from 0 to 1.
@@ -327,20 +363,14 @@ mod tests {
             self
         }
 
-        /// Runs many windows, in which a task that has `waited` starts in each `period`, but only during the first
-        /// `share` of a pause.
-        fn with_tasks(mut self, waited: Duration, period: Duration, share: f64) -> Self {
-            let mut next = self.now;
-            for _ in 0..300 {
-                let end = self.shards[0].pause_until(self.now).unwrap_or(self.now);
-                while next < end {
-                    if next <= self.now + (end - self.now).mul_f64(share) {
-                        self.shards[0].task_started(waited, next);
-                    }
-                    next += period;
+        /// For three seconds, `tasks` that have `waited` start between two commits, which are `period` apart.
+        fn with_tasks(mut self, waited: Duration, tasks: usize, period: Duration) -> Self {
+            for _ in 0..3_000 / period.as_millis() {
+                self.now += period - MS / 2;
+                for _ in 0..tasks {
+                    self.shards[0].task_started(waited);
                 }
-                self.now = end;
-                self.commit(10, true);
+                self.commit(4, true);
             }
             self
         }
@@ -357,14 +387,14 @@ mod tests {
         assert_eq!([window(1.0, 1, 2), window(1.0, 5, 10)], [10, 10]);
         assert_eq!([window(1.0, 1, 5), window(1.0, 4, 20)], [6, 6]);
         assert_eq!(window(1.0, 1, 50), 0, "callers that rarely meet");
-        assert_eq!([window(0.0, 20, 10), window(0.5, 20, 10)], [0, 5]);
+        assert_eq!([window(0.0, 20, 10), window(0.5, 4, 10)], [0, 5]);
     }
 
     #[test]
     fn a_single_caller_never_waits_even_beside_readers_and_with_a_backlog() {
         let mut node = Node::new(1, 1.0);
         for changes in [1, 0].repeat(500) {
-            node.shards[0].task_started(1_000 * MS, node.now);
+            node.shards[0].task_started(1_000 * MS);
             assert_eq!(node.shards[0].pause_until(node.now), None);
             assert_eq!(node.shards[0].node.linger(node.now), Duration::ZERO);
             node.commit(changes, false);
@@ -374,7 +404,7 @@ mod tests {
     #[test]
     fn a_burst_is_forgotten_when_the_node_is_idle_or_one_caller_is_left() {
         let after_burst = || {
-            let mut node = Node::new(1, 1.0).under_load(1_000, MS).with_tasks(LONG, 9 * MS, 1.0);
+            let mut node = Node::new(1, 1.0).with_tasks(LONG, 4, 50 * MS).under_load(1_000, MS);
             node.commit(1, false);
             node
         };
@@ -392,21 +422,27 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_lengthens_the_window_only_while_workers_keep_taking_tasks() {
-        let window = |waited, period, share| Node::new(1, 1.0).with_tasks(waited, period * MS, share).window();
-        assert_eq!([5, 60, 100, 60_000].map(|waited| window(waited * MS, 9, 1.0)), [10, 15, 25, 25]);
-        assert_eq!(window(LONG, 9, 0.4), 10, "a worker that waits for its completions");
-        assert_eq!(window(LONG, 1, 1.0), 10, "batches that are large enough");
-        assert!(window(LONG, 2, 0.7) < 12, "a worker that runs out of slots late in a window");
-        assert_eq!(Node::new(1, 1.0).with_tasks(LONG, 9 * MS, 1.0).with_tasks(LONG, 9 * MS, 0.4).window(), 10);
-        assert_eq!(Node::new(1, 0.0).with_tasks(LONG, 9 * MS, 1.0).window(), 0, "spare CPU time");
+    fn many_callers_lengthen_the_window_also_at_a_low_rate() {
+        let window = |changes, period| Node::new(1, 1.0).under_load(changes, period * MS).window();
+        assert_eq!([window(4, 50), window(8, 100)], [0, 25]);
+        assert_eq!(window(100, 10), 13, "batches that are large enough");
+    }
+
+    #[test]
+    fn a_backlog_lengthens_the_window_only_if_workers_have_spare_slots() {
+        let window = |waited, tasks| Node::new(1, 1.0).with_tasks(waited, tasks, 50 * MS).window();
+        assert_eq!([0, 60, 100, 60_000].map(|waited| window(waited * MS, 4)), [0, 15, 25, 25]);
+        assert_eq!(window(LONG, 2), 0, "a worker that waits for its completions");
+        assert_eq!(window(LONG, 100), 9, "batches that are large enough");
+        assert_eq!(Node::new(1, 1.0).with_tasks(LONG, 4, 50 * MS).with_tasks(LONG, 2, 50 * MS).window(), 0);
+        assert_eq!(Node::new(1, 0.0).with_tasks(LONG, 4, 50 * MS).window(), 0, "spare CPU time");
     }
 
     #[test]
     fn many_changes_in_many_shards_stretch_the_window_up_to_its_limit() {
         assert_eq!(Node::new(4, 1.0).under_load(1, 10 * MS).window(), 10, "a few callers");
         assert!((21..=25).contains(&Node::new(8, 1.0).under_load(4, 10 * MS).window()));
-        let node = Node::new(100, 1.0).with_tasks(LONG, 9 * MS, 1.0);
+        let node = Node::new(100, 1.0).under_load(10, 10 * MS);
         assert_eq!(node.window(), 25);
         assert!((4 * MS..=5 * MS).contains(&node.shards[0].node.linger(node.now)), "30 ms in all");
     }

@@ -69,6 +69,15 @@ pub(super) async fn with_backlog(seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A backlog also lengthens the window at the 200 workflows a second of a slow machine.
+pub(super) async fn with_slow_polls(seed: u64) -> anyhow::Result<()> {
+    let mut bench = Bench::new(seed, 1.0, SLOTS_PLENTY, Duration::from_millis(5)).await?;
+    bench.keep_in_flight(64);
+    let cost = bench.measure().await?;
+    ensure!(cost.per_second > 190.0 && cost.entries <= 1.25, "violated: batching: {cost:.2?}");
+    Ok(())
+}
+
 /// A worker that is short of slots has a backlog too, but keeps 90 % of the rate that it has without any window.
 pub(super) async fn with_few_slots(seed: u64, slots: usize) -> anyhow::Result<()> {
     let rate = async |cpu_pressure| {

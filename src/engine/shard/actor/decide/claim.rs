@@ -10,7 +10,6 @@ use bristlecone_proto::entity::{EntityId, Input, WorkflowTaskStarted};
 use bristlecone_proto::node::WorkflowDelivery;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::{node, record};
-use tokio::time::Instant;
 
 use crate::shard::actor::Actor;
 use crate::shard::delivery::Delivery;
@@ -91,7 +90,7 @@ impl Actor {
         });
         self.backlog.on_dispatched(&claim.queue);
         let waited = self.now().saturating_sub(claim.task.scheduled_time.as_ref().map_or(i64::MAX, nanos));
-        self.commits.task_started(Duration::from_nanos(u64::try_from(waited).unwrap_or(0)), Instant::now());
+        self.commits.task_started(Duration::from_nanos(u64::try_from(waited).unwrap_or(0)));
         let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
         Delivery::Workflow(Box::new(WorkflowDelivery { started: Some(started), events: None, queries }))
     }
