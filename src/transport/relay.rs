@@ -30,7 +30,7 @@ use super::link::Context;
 use super::network::ByteStream;
 use super::peer_state::{PeerState, Route};
 use super::stream::join_stream;
-use super::tls::LINGER;
+use super::tls::CLOSE_TIMEOUT;
 
 /// How many connections a node relays at once.
 const RELAYED_MAX: usize = 512;
@@ -147,13 +147,13 @@ pub(super) async fn serve(context: &Context, dialler: Box<dyn ByteStream>, targe
     let (outward, inward) = (Box::pin(copy(from_dialler, to_target)), Box::pin(copy(from_target, to_dialler)));
     // An end that closes its half still reads the last responses.
     match futures::future::select(outward, inward).await {
-        futures::future::Either::Left(((), inward)) => timeout(LINGER, inward).await.ok(),
-        futures::future::Either::Right(((), outward)) => timeout(LINGER, outward).await.ok(),
+        futures::future::Either::Left(((), inward)) => timeout(CLOSE_TIMEOUT, inward).await.ok(),
+        futures::future::Either::Right(((), outward)) => timeout(CLOSE_TIMEOUT, outward).await.ok(),
     }
 }
 
 async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
     // An error ends the connection just as its closing does, and the two ends report it.
     drop(tokio::io::copy(&mut from, &mut to).await);
-    drop(timeout(LINGER, to.shutdown()).await);
+    drop(timeout(CLOSE_TIMEOUT, to.shutdown()).await);
 }

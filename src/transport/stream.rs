@@ -8,15 +8,17 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bristlecone_proto::Message;
 use bristlecone_storage::runtime::first_tick_after;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use metrics::{Counter, counter};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::frame::{self, Decoder, Frame, FrameError, HEADER_BYTES, Kind};
 use super::network::ByteStream;
@@ -113,6 +115,11 @@ pub(super) fn join_stream(reader: FrameReader, writer: FrameWriter) -> Box<dyn B
     reader.half.unsplit(writer.half)
 }
 
+/// Waits for a reason to close a connection. Its task runs for every frame, but `reason` is polled only when it is woken.
+pub(super) async fn wait_for_close(reason: impl Future<Output = ConnectionError>) -> ConnectionError {
+    FuturesUnordered::from_iter([reason]).select_next_some().await
+}
+
 #[derive(Debug)]
 pub(super) struct FrameReader {
     half: ReadHalf<Box<dyn ByteStream>>,
@@ -204,15 +211,22 @@ impl FrameWriter {
     /// Writes the frames queued in `send_queue` until the connection breaks. A Ping is due after `ping_after`.
     pub(super) async fn drain(&mut self, send_queue: &SendQueue, ping_after: Duration) -> ConnectionError {
         let mut batch = Vec::new();
+        let mut ping = pin!(sleep(Duration::ZERO));
         loop {
-            match timeout_at(first_tick_after(self.written + ping_after, PING_AFTER), send_queue.due()).await {
-                Ok(()) => {
+            // A new timer for each write would lock the runtime's timers twice.
+            let ping_at = first_tick_after(self.written + ping_after, PING_AFTER);
+            if ping.deadline() != ping_at {
+                ping.as_mut().reset(ping_at);
+            }
+            tokio::select! {
+                biased;
+                () = send_queue.due() => {
                     send_queue.take(&mut batch);
                     for item in batch.drain(..) {
                         self.put(item);
                     }
                 }
-                Err(_) => frame::append(&mut self.buffer, Kind::Ping, 0, |_| {}),
+                () = &mut ping => frame::append(&mut self.buffer, Kind::Ping, 0, |_| {}),
             }
             if let Err(error) = self.flush().await {
                 return error;

@@ -34,7 +34,7 @@ use tokio::time::{Instant, timeout};
 
 pub use credentials::{Credentials, Trust, named_node};
 pub use proof::PeerCredential;
-pub(super) use proof::{LINGER, Proof};
+pub(super) use proof::{CLOSE_TIMEOUT, Proof};
 
 use bristlecone_base::rate_limit::RateLimiter;
 use bristlecone_base::tls::rustls_error;

@@ -15,7 +15,7 @@ use crate::stream::ConnectionError;
 /// How long a connection that ends after a change of the credentials may take to deliver the notices that are already
 /// on their way. A CA rotation ends healthy connections, and a lost task delivery would stall its activity until it
 /// times out.
-pub(crate) const LINGER: Duration = Duration::from_millis(500);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A peer's proof of identity. It holds no secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
