@@ -99,8 +99,8 @@ pub trait NamespaceLookup: core::fmt::Debug {
         false
     }
 
-    /// Returns whether another attempt of this activity task queue and version should get a `busy_version`.
-    fn wants_silent_attempt(&self, _namespace_id: &str, _task_queue: &str, _version: &str) -> bool {
+    /// Returns whether another attempt of this activity task queue, version and worker should get a `busy_version`.
+    fn wants_silent_attempt(&self, _namespace_id: &str, _task_queue: &str, _version: &str, _worker: &str) -> bool {
         false
     }
 

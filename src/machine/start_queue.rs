@@ -86,7 +86,7 @@ pub(crate) fn permit(run: &Run) -> Option<Permit> {
         workflow_type: state.workflow_type.clone(),
         // A parent must be above the deepest lane, which may hold its children.
         parent_at_depth: is_parent(run).then(|| depth(run).min(DEPTH_MAX - 1)),
-        busy_version: None,
+        ..Permit::default()
     })
 }
 

@@ -105,8 +105,9 @@ impl NamespaceLookup for Lookup<'_> {
         proto_json::decode_nested(data, is_json)
     }
 
-    fn wants_silent_attempt(&self, namespace_id: &str, task_queue: &str, version: &str) -> bool {
-        self.permits.is_some_and(|it| it.wants_silent_attempt(&LimitedQueue::new(namespace_id, task_queue), version))
+    fn wants_silent_attempt(&self, namespace_id: &str, task_queue: &str, version: &str, worker: &str) -> bool {
+        let queue = LimitedQueue::new(namespace_id, task_queue);
+        self.permits.is_some_and(|it| it.wants_silent_attempt(&queue, version, worker))
     }
 
     fn has_dispatch_limit(&self, namespace_id: &str, task_queue: &str) -> bool {

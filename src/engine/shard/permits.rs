@@ -38,9 +38,11 @@ const PERMIT_BYTES: usize = 512;
 const QUEUE_BYTES: usize = 1_024;
 /// Maximum number of count requests that wait for the rows to be read. Brokers repeat the others.
 const POSTPONED_MAX: usize = 4_096;
-/// How many attempts of a queue and version get a `busy_version`. One would do for a worker that lives: it polls again
-/// when an attempt ends. The others are for attempts that end without that, as by a timeout.
+/// How many attempts of one worker get a `busy_version`. One would mostly do, because the worker polls again when an
+/// attempt ends. The others are for attempts that end without that, as by a timeout.
 const SILENT_ATTEMPTS_MAX: u32 = 8;
+/// How many workers of a queue and version have such attempts. It takes only one of them to show a busy queue.
+const SILENT_WORKERS_MAX: usize = 200;
 
 /// Mirrors the shard's permit rows and owner rows.
 #[derive(Debug, Default)]
@@ -70,8 +72,8 @@ struct Unread {
 struct Queue {
     /// The number of running attempts, by fairness key. No count is 0.
     running: BTreeMap<String, u32>,
-    /// The number of permits, by `busy_version`. No count is 0.
-    silent: BTreeMap<String, u32>,
+    /// The number of permits, by `busy_version` and `busy_worker`. No count is 0, and no map is empty.
+    silent: BTreeMap<String, BTreeMap<String, u32>>,
     owner: Option<LimitOwner>,
     stream: Option<Stream>,
 }
@@ -165,9 +167,10 @@ impl Permits {
             .collect()
     }
 
-    /// Returns whether another attempt of this queue and version should get a `busy_version`.
-    pub fn wants_silent_attempt(&self, id: &LimitedQueue, version: &str) -> bool {
-        self.queues.get(id).and_then(|queue| queue.silent.get(version)).is_none_or(|count| *count < SILENT_ATTEMPTS_MAX)
+    /// Returns whether another attempt of this queue, version and worker should get a `busy_version`.
+    pub fn wants_silent_attempt(&self, id: &LimitedQueue, version: &str, worker: &str) -> bool {
+        let Some(workers) = self.queues.get(id).and_then(|queue| queue.silent.get(version)) else { return true };
+        workers.get(worker).map_or(workers.len() < SILENT_WORKERS_MAX, |count| *count < SILENT_ATTEMPTS_MAX)
     }
 
     /// Lists the queues that have an attempt with a `busy_version`.
@@ -294,7 +297,11 @@ impl Permits {
         let key = counted_as(permit);
         add_to_count(&mut queue.running, &key, change);
         if let Some(version) = &permit.busy_version {
-            add_to_count(&mut queue.silent, version, change);
+            let workers = queue.silent.entry(version.clone()).or_default();
+            add_to_count(workers, &permit.busy_worker, change);
+            if workers.is_empty() {
+                queue.silent.remove(version);
+            }
         }
         if let Some(stream) = &mut queue.stream {
             stream.keys.insert(key);

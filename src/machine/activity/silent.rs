@@ -5,6 +5,7 @@
 //! permit with a `busy_version`, which keeps its queue from being reported as having no worker. The shard bounds the
 //! number of these permits.
 
+use alloc::vec::Vec;
 use core::time::Duration;
 
 use bristlecone_proto::node::TaskKind;
@@ -27,6 +28,15 @@ pub(crate) fn after_start(draft: &mut Draft<'_>, run_id: &str, id: i64) {
     }
 }
 
+/// Marks the long attempts of a run that began on Temporal, whose workers this cluster has never seen.
+pub(crate) fn after_import(draft: &mut Draft<'_>, run_id: &str) {
+    let run = draft.run(run_id);
+    let copied = run.activities.iter().filter(|(_, it)| it.imported_start.is_some() && it.permit.is_none());
+    for id in copied.filter(|_| run.is_running()).map(|(id, _)| *id).collect::<Vec<_>>() {
+        after_start(draft, run_id, id);
+    }
+}
+
 /// Applies an operator's `change`, and marks a running attempt that it makes long. Whether the attempt's worker sends
 /// heartbeats is no longer known.
 pub(super) fn around_change(draft: &mut Draft<'_>, run_id: &str, id: i64, change: impl FnOnce(&mut Draft<'_>)) {
@@ -41,7 +51,8 @@ pub(super) fn around_change(draft: &mut Draft<'_>, run_id: &str, id: i64, change
 
 fn mark(draft: &mut Draft<'_>, run_id: &str, id: i64, queue: &str) {
     let version = routing::target(draft, TaskKind::Activity, queue, &routing::key_version(draft.run(run_id))).version;
-    if !draft.ctx().namespaces.wants_silent_attempt(&draft.id().namespace_id, queue, &version) {
+    let worker = draft.run(run_id).activities.get(&id).map_or("", |activity| &activity.identity);
+    if !draft.ctx().namespaces.wants_silent_attempt(&draft.id().namespace_id, queue, &version, worker) {
         return;
     }
     let run = draft.run_mut(run_id);
@@ -49,7 +60,9 @@ fn mark(draft: &mut Draft<'_>, run_id: &str, id: i64, queue: &str) {
     // The permit also counts towards a concurrency limit that is set later.
     let priority = tasks::merge(run.head.priority.as_ref(), activity.priority.as_ref()).unwrap_or_default();
     let permit = Permit { task_queue: queue.into(), fairness_key: priority.fairness_key, ..Permit::default() };
-    activity.permit.get_or_insert_with(|| permit.into()).busy_version = Some(version);
+    let worker = activity.identity.clone();
+    let permit = activity.permit.get_or_insert_with(|| permit.into());
+    (permit.busy_version, permit.busy_worker) = (Some(version), worker);
 }
 
 /// Returns whether an attempt is running, and may outlast the memory of its worker's last poll.

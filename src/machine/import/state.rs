@@ -275,7 +275,8 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
         cancel_requested: folded.cancel_requested,
         cancel_requested_event_id: folded.cancel_requested_event_id,
         stamp: folded.stamp,
-        permit: None,
+        // The shard still counts this permit, so it might not grant another one.
+        permit: folded.permit.clone().filter(|_| is_copy && known.started_time == folded.started_time),
         is_standalone_pause: false,
         imported_start: known.started_time.filter(|_| is_copy),
         ..known.clone()

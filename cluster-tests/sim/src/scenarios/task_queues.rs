@@ -46,17 +46,23 @@ pub(super) async fn list(seed: u64, small_caches: bool) -> anyhow::Result<()> {
 }
 
 /// A worker that sends no heartbeats is not reported as missing while it runs an activity, also after a failover.
+/// Another worker has taken many attempts before it, and has died.
 pub(super) async fn busy_worker_without_heartbeats(cluster: &TestCluster) -> anyhow::Result<()> {
     /// Longer than a poll or a restart is remembered.
     const FORGETTING_TIME: Duration = Duration::from_secs(100);
+    const LOST_ATTEMPTS: usize = 10;
     let (_, [leader, _, node]) = cluster.roles().await?;
     let (tenant, mut api) = (register(cluster, &node).await?, cluster.api(&node));
     api.start_workflow_execution(tenant.start("w")).await?;
-    let activities = ["running", "waiting"].map(|id| script::activity_within(id, "", 300_000));
-    complete_task(&api, &tenant.name, activities.into()).await?;
-    let (namespace, task_queue) = (tenant.name.clone(), Some(script::queue()));
-    let poll = PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
-    api.poll_activity_task_queue(timed(poll)).await?;
+    let lost = (0..LOST_ATTEMPTS).map(|number| script::activity_within(&format!("lost-{number}"), "", 95_000));
+    let others = ["running", "waiting"].map(|id| script::activity_within(id, "", 300_000));
+    complete_task(&api, &tenant.name, lost.chain(others).collect()).await?;
+    for worker in std::iter::repeat_n("dead", LOST_ATTEMPTS).chain(["busy"]) {
+        let (namespace, task_queue, identity) = (tenant.name.clone(), Some(script::queue()), worker.into());
+        let poll = PollActivityTaskQueueRequest { namespace, task_queue, identity, ..Default::default() };
+        let id = api.poll_activity_task_queue(timed(poll)).await?.into_inner().activity_id;
+        ensure!((worker == "busy") == (id == "running"), "the {worker} worker got the activity {id:?}");
+    }
     let state = async || {
         let request = ListTaskQueuesRequest { namespace: tenant.name.clone(), ..Default::default() };
         let queues = admin(&cluster.world, &node).list_task_queues(timed(request)).await.ok()?.into_inner().queues;

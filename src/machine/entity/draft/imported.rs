@@ -6,6 +6,7 @@ use bristlecone_proto::entity::{Rejection, Reply};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use super::Draft;
+use crate::activity::silent;
 use crate::entity::Run;
 use crate::workflow::{fold, rebuild, routing};
 use crate::{Step, budget, start_queue, stuck};
@@ -54,6 +55,7 @@ impl Draft<'_> {
         self.end_batch(run_id);
         self.finish_folding(run_id);
         start_queue::enroll_imported(&mut self, run_id);
+        silent::after_import(&mut self, run_id);
         let callbacks = stuck::of_callbacks(&self.entity.due_callbacks, run_id);
         let run = self.run_mut(run_id);
         run.head.stuck = stuck::of_run(run, callbacks);

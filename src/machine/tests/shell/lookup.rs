@@ -47,6 +47,10 @@ impl NamespaceLookup for Lookup {
         task_queue == "limited"
     }
 
+    fn wants_silent_attempt(&self, _: &str, task_queue: &str, _: &str, _: &str) -> bool {
+        task_queue == "silent"
+    }
+
     fn workflow_limits(&self, _: &str) -> Option<&ConcurrencyLimit> {
         Some(&self.workflow_limits)
     }
