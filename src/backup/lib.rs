@@ -37,7 +37,7 @@ pub use inventory::{BasePoints, Inventory};
 pub use names::{PointRef, format_time};
 pub use plan::{GroupPlan, RestorePlan};
 pub use points::PointSelector;
-pub use prune::{PruneOptions, Pruned};
+pub use prune::{PointSample, PruneOptions, Pruned};
 pub use reader::{GroupReader, Progress, Rows};
 pub use repository::{Repository, SEGMENT_BYTES};
 pub use summary::{BaseSummary, Summary, TimeRange};

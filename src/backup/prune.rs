@@ -26,7 +26,7 @@ use futures::{StreamExt, TryStreamExt};
 
 use super::chunk::group_of;
 use super::names::{self, SegmentRef};
-use super::{Error, PointRef, Progress, ReadLimits, ReadPositions, Repository};
+use super::{Error, PointRef, Progress, ReadLimits, ReadPositions, Repository, format_time};
 
 /// How long a base without points must have been idle to count as abandoned, once a later one has started.
 const ABANDONED_AFTER: UnixNanos = 3_600 * 1_000_000_000;
@@ -49,10 +49,8 @@ pub struct PruneOptions {
 /// The objects that were deleted, or would be in a dry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pruned {
-    /// The number of points.
-    pub points: u64,
-    /// The oldest few of those points, and the newest.
-    pub sample: Vec<PointRef>,
+    /// The restore points.
+    pub points: PointSample,
     /// The number of bases, including abandoned ones.
     pub bases: u64,
     /// The number of objects of all kinds.
@@ -63,6 +61,15 @@ pub struct Pruned {
     pub oldest_kept: Option<PointRef>,
     /// Why no log segments were deleted: the manifest of a kept point is unreadable.
     pub log_kept_because: Option<String>,
+}
+
+/// A number of points, and a few of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PointSample {
+    /// The number of points.
+    pub count: u64,
+    /// The oldest few, and the newest.
+    pub sample: Vec<PointRef>,
 }
 
 /// The points that decide what may be deleted.
@@ -91,7 +98,50 @@ struct Pruner<'a> {
     pruned: Pruned,
 }
 
+impl PruneOptions {
+    /// Returns the start of the period that stays restorable.
+    pub fn cutoff(&self) -> UnixNanos {
+        self.now.saturating_sub(UnixNanos::try_from(self.keep.as_nanos()).unwrap_or(UnixNanos::MAX))
+    }
+}
+
+impl PointSample {
+    /// Returns an indented line for each point of the sample, and one for the number of the others.
+    pub fn lines(&self) -> Vec<String> {
+        let line = |point: &PointRef| format!("  {}, from {}", point.id, format_time(point.time));
+        let mut lines: Vec<_> = self.sample.iter().map(line).collect();
+        let omitted = self.count.saturating_sub(lines.len() as u64);
+        if omitted > 0 {
+            lines.insert(lines.len().saturating_sub(1), format!("  ({omitted} more)"));
+        }
+        lines
+    }
+
+    fn add(&mut self, point: PointRef) {
+        self.count += 1;
+        self.sample.truncate(SAMPLE_POINTS - 1);
+        self.sample.push(point);
+    }
+}
+
 impl Repository {
+    /// Returns the points that no time from `cutoff` on needs, and stops counting at `count_max`. It reads only their
+    /// names, so a prune may keep some of them.
+    ///
+    /// # Errors
+    /// [`Error::Store`].
+    pub async fn expired_points(&self, cutoff: UnixNanos, count_max: u64) -> Result<PointSample, Error> {
+        let (mut expired, mut points, mut last) = (PointSample::default(), self.points(), None);
+        while expired.count < count_max
+            && let Some(point) = points.try_next().await?.filter(|point| point.time <= cutoff)
+        {
+            if let Some(replaced) = last.replace(point) {
+                expired.add(replaced);
+            }
+        }
+        Ok(expired)
+    }
+
     /// Deletes old points, and everything that no remaining point needs. It may run during a backup, and may be
     /// cancelled at any moment. `progress` receives the size of each deleted object.
     ///
@@ -105,8 +155,7 @@ impl Repository {
         progress: Progress,
     ) -> BoxFuture<'a, Result<Pruned, Error>> {
         Box::pin(async move {
-            let keep = UnixNanos::try_from(options.keep.as_nanos()).unwrap_or(UnixNanos::MAX);
-            let replaced = self.replaced_before(options.now.saturating_sub(keep), options, positions).await?;
+            let replaced = self.replaced_before(options.cutoff(), options, positions).await?;
             // Leases come last, because reading back can take long.
             let cutoff = self.oldest_leased(options).await?.map_or(replaced, |leased| leased.min(replaced));
             // List the bases first: one that is started and finished while the points are read must not look abandoned.
@@ -227,17 +276,16 @@ impl Repository {
 
 impl Pruner<'_> {
     async fn delete_points(&mut self, cutoff: UnixNanos) -> Result<(), Error> {
-        let mut sample = Vec::new();
+        let mut points = PointSample::default();
         let expired = (self.repository.objects(names::POINTS, None))
             .try_filter_map(|object| ready(Ok(PointRef::parse(&object.key).map(|point| (point, object)))))
             .try_take_while(move |(point, _)| ready(Ok(point.time < cutoff)))
             .map_ok(|(point, object)| {
-                sample.truncate(SAMPLE_POINTS - 1);
-                sample.push(point);
+                points.add(point);
                 object
             });
-        self.pruned.points = self.delete(expired.boxed()).await?;
-        self.pruned.sample = sample;
+        self.delete(expired.boxed()).await?;
+        self.pruned.points = points;
         Ok(())
     }
 

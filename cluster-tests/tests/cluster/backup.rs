@@ -270,7 +270,7 @@ async fn schedule_changes_are_guarded_and_old_bases_expire() {
     let (cluster, store, backups) = single_node("backup-retention", &[]).await;
     let settings = backups.schedule(&cluster, &["--continuous", "--keep", "7d"]).await;
     wait_error(&cluster, &["schedule", "--keep", "7d"], "end continuous backup").await;
-    wait_error(&cluster, &["schedule", "--continuous", "--keep", "6m"], "delete most restore points").await;
+    wait_error(&cluster, &["schedule", "--continuous", "--keep", "6m"], "for only 6m instead of 7d").await;
     assert_eq!(json(&wait_success(&cluster, &["schedule"]).await, 0), settings);
     let first =
         wait_status(&cluster, "the first run", |status| status["last_run"].is_object()).await["last_run"].take();
@@ -279,9 +279,16 @@ async fn schedule_changes_are_guarded_and_old_bases_expire() {
     assert!(stderr(&changed).contains("no longer deleted"), "{changed:?}");
     let status = wait_status(&cluster, "a full backup", |status| status["last_run"]["base"] != first["base"]).await;
     assert_eq!(status["restorable"][0]["from"], first["time"]);
-    wait_error(&cluster, &["schedule", "--every", "1s", "--keep", "1s"], "delete most restore points").await;
+    // The last point before the period is kept, so a second one must have left the period.
+    let second_time = &status["last_run"]["time"];
+    let third = wait_status(&cluster, "another run", |now| now["last_run"]["time"] != *second_time).await;
+    wait_status(&cluster, "another run", |now| now["last_run"]["time"] != third["last_run"]["time"]).await;
+    let sample = format!(", from {}", first["time"].as_str().expect("a time"));
+    wait_error(&cluster, &["schedule", "--every", "1s", "--keep", "1s"], &sample).await;
 
-    backups.schedule(&cluster, &["--every", "1s", "--keep", "1s", "--force"]).await;
+    let forced = wait_success(&cluster, &["schedule", "--every", "1s", "--keep", "1s", "--force"]).await;
+    assert!(stderr(&forced).contains(&sample), "{forced:?}");
+    wait_success(&cluster, &["schedule", "--every", "1s", "--keep", "1s"]).await;
     let base = status["last_run"]["base"].as_str().expect("a base");
     wait_status(&cluster, "the base to be replaced and pruned", |now| {
         now["restorable"][0]["from"].as_str() > status["last_run"]["time"].as_str()

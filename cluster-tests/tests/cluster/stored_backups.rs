@@ -11,7 +11,7 @@ use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_tier::tier;
 
-use super::{assert_error, assert_success, json, stdout};
+use super::{assert_error, assert_success, json, stderr, stdout};
 
 /// A directory of backups, and the key file that commands are given.
 #[derive(Clone)]
@@ -56,7 +56,9 @@ async fn backups_are_listed_verified_and_pruned() {
     assert_error(&unconfirmed, "add --yes");
     assert_error(&unconfirmed, &format!("  {first_id}, from "));
     assert_eq!(backups.files(""), before);
-    let pruned = json(&backups.run(&["prune", "--keep", "0s", "--yes", "-o", "json"]), 0);
+    let confirmed = backups.run(&["prune", "--keep", "0s", "--yes", "-o", "json"]);
+    let (pruned, preview) = (json(&confirmed, 0), stderr(&confirmed));
+    assert!(preview.contains(&format!("up to {} ", pruned["points"])) && preview.contains(&first_id), "{preview}");
     assert_eq!(pruned["oldest_kept"], newest_id, "{pruned}");
     assert!(backups.files(&text(&first["base"])).is_empty() && stray.exists());
     assert_eq!(json(&backups.run(&["verify", "--all", "-o", "json"]), 0)["points"], 1);

@@ -233,7 +233,8 @@ impl Session<'_> {
         }
         let pruned = pruned.map_err(|error| error.to_string())?;
         if pruned.objects > 0 {
-            tracing::info!(points = pruned.points, bases = pruned.bases, bytes = pruned.bytes, "old backups pruned");
+            let points = pruned.points.count;
+            tracing::info!(points, bases = pruned.bases, bytes = pruned.bytes, "old backups pruned");
         }
         if let Some(reason) = pruned.log_kept_because {
             tracing::warn!(reason, "the stored log was not pruned");

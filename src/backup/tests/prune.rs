@@ -42,8 +42,10 @@ async fn old_backups_go_but_never_the_newest_point_or_a_foreign_file() {
     let before = source.blobs.objects();
     let planned = prune(&source, 36, true).await.unwrap();
     assert_eq!(source.blobs.objects(), before);
+    let expired = async |count_max| source.repository.expired_points(points[3].time, count_max).await.unwrap();
+    assert_eq!((&expired(u64::MAX).await, expired(2).await.count), (&planned.points, 2));
     assert_eq!(prune(&source, 36, false).await.unwrap(), planned);
-    assert_eq!((planned.points, planned.bases), (3, 1));
+    assert_eq!((planned.points.count, planned.bases), (3, 1));
     assert_eq!(planned.objects as usize, before.len() - source.blobs.objects().len());
     assert_eq!(assert_all_points_restore(&source).await, points[3..], "the start of the retention stays restorable");
 

@@ -35,12 +35,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repository = args.source.open().await?;
     let options =
         PruneOptions { now: SystemClock.wall(), keep: args.keep, dry_run: args.dry_run, limits: ReadLimits::default() };
-    // A dry run reads a whole restore point back, so it is not worth its time if nobody will be asked.
-    if !args.dry_run && !args.confirmation.yes {
-        let planned = prune(&repository, PruneOptions { dry_run: true, ..options }).await?;
-        if planned.objects > 0 {
-            args.confirmation.ask(format!("This affects all namespaces. {}", to_text(&planned, true))).await?;
-        }
+    if !args.dry_run
+        && let Some(planned) = preview(&repository, options, &args.confirmation).await?
+    {
+        args.confirmation.ask(format!("This affects all namespaces. {planned}")).await?;
     }
     let pruned = prune(&repository, options).await?;
     match args.output {
@@ -48,6 +46,22 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         Output::Table => print_line(to_text(&pruned, args.dry_run)),
     }
     Ok(if pruned.log_kept_because.is_some() { Outcome::Unhealthy } else { Outcome::Done })
+}
+
+/// Describes what a prune would delete, if anything.
+async fn preview(
+    repository: &Repository,
+    options: PruneOptions,
+    confirmation: &Confirmation,
+) -> anyhow::Result<Option<String>> {
+    // A dry run reads a whole restore point back, so it is not worth its time if nobody will be asked.
+    if confirmation.yes {
+        let points = repository.expired_points(options.cutoff(), u64::MAX).await?;
+        let (count, sample) = (points.count, points.lines().join("\n"));
+        return Ok((count > 0).then(|| format!("Deleting up to {count} restore points:\n{sample}")));
+    }
+    let planned = prune(repository, PruneOptions { dry_run: true, ..options }).await?;
+    Ok((planned.objects > 0).then(|| to_text(&planned, true)))
 }
 
 async fn prune(repository: &Repository, options: PruneOptions) -> anyhow::Result<Pruned> {
@@ -65,8 +79,8 @@ async fn prune(repository: &Repository, options: PruneOptions) -> anyhow::Result
 fn to_json(pruned: &Pruned, dry_run: bool) -> Value {
     json!({
         "dry_run": dry_run,
-        "points": pruned.points,
-        "sample": pruned.sample.iter().map(|point| &point.id).collect::<Vec<_>>(),
+        "points": pruned.points.count,
+        "sample": pruned.points.sample.iter().map(|point| &point.id).collect::<Vec<_>>(),
         "bases": pruned.bases,
         "objects": pruned.objects,
         "bytes": pruned.bytes,
@@ -78,12 +92,9 @@ fn to_json(pruned: &Pruned, dry_run: bool) -> Value {
 fn to_text(pruned: &Pruned, dry_run: bool) -> String {
     let Pruned { points, bases, objects, bytes, .. } = pruned;
     let (verb, size) = (if dry_run { "Would delete" } else { "Deleted" }, HumanBytes(*bytes));
-    let mut lines = vec![format!("{verb} {points} restore points and {bases} bases: {objects} objects, {size}.")];
-    lines.extend(pruned.sample.iter().map(|point| format!("  {}, from {}", point.id, format_time(point.time))));
-    let omitted = points.saturating_sub(pruned.sample.len() as u64);
-    if omitted > 0 {
-        lines.insert(lines.len() - 1, format!("  ({omitted} more)"));
-    }
+    let count = points.count;
+    let mut lines = vec![format!("{verb} {count} restore points and {bases} bases: {objects} objects, {size}.")];
+    lines.extend(points.lines());
     if let Some(point) = &pruned.oldest_kept {
         lines.push(format!("The oldest remaining point is {}, from {}.", point.id, format_time(point.time)));
     }

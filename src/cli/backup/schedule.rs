@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// The interval at which the cluster verifies its backups [default: 24h].
     #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     verify_every: Option<u64>,
-    /// Accept a schedule that ends continuous backup, or that deletes most restore points.
+    /// Accept a schedule that ends continuous backup, cuts --keep by more than half, or deletes restore points now.
     #[arg(long)]
     force: bool,
     /// Stop all backups and forget the destination. Stored backups are not deleted.

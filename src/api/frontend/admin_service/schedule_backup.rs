@@ -1,20 +1,25 @@
 //! `ScheduleBackup` replaces the backup schedule, or turns backups off.
 
+use std::time::Duration;
+
 use bristlecone_backup::agent::Purpose;
 use bristlecone_backup::format_time;
 use bristlecone_engine::metadata::backup::{call, is_continuous};
 use bristlecone_machine::reply;
+use bristlecone_machine::retention::format_period;
 use bristlecone_machine::time::{duration, duration_nanos};
 use bristlecone_proto::admin::{ScheduleBackupRequest, ScheduleBackupResponse};
 use bristlecone_proto::backup::{Schedule, SetSchedule, Target, change};
-use futures::TryStreamExt;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{Admin, Result};
 
 const EVERY_SECONDS_DEFAULT: u64 = 24 * 3_600;
 /// A hundred years.
 const SECONDS_MAX: u64 = 36_500 * 24 * 3_600;
+/// Limits on the count of the points that a schedule deletes. Continuous backup stores this many in about a day.
+const COUNTED_POINTS_MAX: u64 = 20_000;
+const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn schedule_backup(
     admin: &Admin,
@@ -32,9 +37,11 @@ pub(crate) async fn schedule_backup(
         let (target, mut notes) =
             admin.backup.check_destination(&request.destination, Purpose::Schedule { prunes }, deadline).await?;
         let view = admin.meta.view();
+        let loss = loss_of_points(admin, &target, schedule).await?;
         if !request.force {
-            refuse_losses(admin, &target, schedule).await?;
+            refuse_losses(admin, schedule, loss.as_deref())?;
         }
+        notes.extend(loss.map(|loss| format!("the new schedule will {loss}")));
         if schedule.keep.is_none() && view.backup.schedule.is_some_and(|current| current.keep.is_some()) {
             notes.push("the new schedule has no --keep, so old backups are no longer deleted".to_string());
         }
@@ -46,38 +53,47 @@ pub(crate) async fn schedule_backup(
     Ok(ScheduleBackupResponse { state: Some((*admin.meta.view().backup).clone()), notes })
 }
 
-/// Rejects a schedule that ends continuous backup, or that keeps less than half of the period that is kept now.
-async fn refuse_losses(admin: &Admin, target: &Target, schedule: Schedule) -> Result<()> {
-    let mut losses = Vec::new();
-    if is_continuous(&admin.meta.view().backup) && !schedule.continuous {
-        losses.push("end continuous backup, because it lacks --continuous".to_string());
-    }
-    if let Some(keep) = schedule.keep.map(|keep| duration_nanos(Some(&keep))) {
-        let now = admin.backup.context().clock.wall();
-        if keep < kept_period(admin, target, now).await? / 2 {
-            losses.push(format!("delete most restore points, keeping only those since {}", format_time(now - keep)));
-        }
-    }
+/// Rejects a schedule that has a `loss` of restore points, or that ends continuous backup.
+fn refuse_losses(admin: &Admin, schedule: Schedule, loss: Option<&str>) -> Result<()> {
+    let ends_continuous = is_continuous(&admin.meta.view().backup) && !schedule.continuous;
+    let end = ends_continuous.then_some("end continuous backup, because it lacks --continuous");
+    let losses: Vec<_> = end.into_iter().chain(loss).collect();
     if losses.is_empty() {
         return Ok(());
     }
     Err(reply::failed_precondition(format!(
-        "the flags replace the whole schedule, and the new one would {}. Nothing was changed; pass --force if this is \
+        "the flags replace the whole schedule, and the new one would {}\nNothing was changed; pass --force if this is \
          intended",
         losses.join(", and ")
     )))
 }
 
-/// Returns the nanoseconds for which `target` keeps restore points: its retention, or else the age of the oldest.
-async fn kept_period(admin: &Admin, target: &Target, now: i64) -> Result<i64> {
+/// Describes the restore points that a new or shorter retention deletes at once. If there are none, it reports a
+/// retention that is cut by more than half, which may be a wrong unit.
+async fn loss_of_points(admin: &Admin, target: &Target, schedule: Schedule) -> Result<Option<String>> {
     let view = admin.meta.view();
+    let keep_of = |schedule: Schedule| schedule.keep.map(|keep| duration_nanos(Some(&keep)));
     let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == target.uri);
-    if let Some(keep) = view.backup.schedule.and_then(|current| current.keep).filter(|_| is_current) {
-        return Ok(duration_nanos(Some(&keep)));
-    }
-    let oldest = admin.backup.repository(target)?.points().try_next().await;
-    let oldest = oldest.map_err(|it| reply::failed_precondition(format!("cannot check what --keep deletes: {it}")))?;
-    Ok(oldest.map_or(0, |point| now.saturating_sub(point.time)))
+    let former = view.backup.schedule.filter(|_| is_current).and_then(keep_of);
+    let Some(keep) = keep_of(schedule).filter(|keep| former.is_none_or(|former| *keep < former)) else {
+        return Ok(None);
+    };
+    let cutoff = admin.backup.context().clock.wall() - keep;
+    let repository = admin.backup.repository(target)?;
+    let which = format!("restore points of all namespaces from before {}", format_time(cutoff));
+    // A shorter retention is the remedy for a full destination, so --force must work without a count.
+    Ok(match timeout(COUNT_TIMEOUT, repository.expired_points(cutoff, COUNTED_POINTS_MAX)).await {
+        Err(_) => Some(format!("delete an unknown number of {which} (the count did not finish)")),
+        Ok(Err(error)) => Some(format!("delete an unknown number of {which} ({error})")),
+        Ok(Ok(points)) if points.count > 0 => {
+            let bound = if points.count == COUNTED_POINTS_MAX { "at least " } else { "" };
+            let (count, sample) = (points.count, points.lines().join("\n"));
+            Some(format!("delete {bound}{count} {which}, and then later ones as they expire:\n{sample}"))
+        }
+        Ok(Ok(_)) => former.filter(|former| keep < former / 2).map(|former| {
+            format!("keep restore points for only {} instead of {}", format_period(keep), format_period(former))
+        }),
+    })
 }
 
 fn schedule_of(request: &ScheduleBackupRequest) -> Result<Schedule> {
