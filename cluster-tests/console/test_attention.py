@@ -406,6 +406,7 @@ def test_a_queue_whose_workers_are_too_busy_to_poll_has_no_group(cluster, page):
 
     page.goto(f"/namespaces/{namespace}/attention")
     expect(page.locator(".groups h3 code")).to_have_text(sorted(workers.keys() - {"busy"}))
+    assert groups(cluster, namespace) == {}, "a missing worker is a property of the queue, not of its runs"
     go_to(page, "Workflows")
     link(page, "busy").first.click()
     expect(page.get_by_text("have no free slot")).to_be_visible()

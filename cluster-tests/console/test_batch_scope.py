@@ -255,9 +255,10 @@ def test_a_reset_spares_the_workflow_that_has_reused_an_id(shop):
         shop.complete_task()
         shop.terminate(name)
     plan = shop.preview("WorkflowType = 'Order'", "RESET_WORKFLOW")["plan"]
-    shop.start("reused", kind="Other")
+    # The new workflow matches the filter too, but the preview has not shown it.
+    shop.start("reused")
     assert shop.run_job(plan, resetOperation={"options": {"firstWorkflowTask": {}}}) == "COMPLETED"
-    assert shop.ids("WorkflowType = 'Order' AND ExecutionStatus = 'Running'") == ["free"]
+    assert shop.ids("ExecutionStatus = 'Running'") == shop.ids("ExecutionStatus = 'Terminated'") == ["free", "reused"]
     with pytest.raises(RpcError, match="needs a reset"):
         shop.start_job(plan | {"resetBeforeActivity": "charge"}, **TERMINATE)
 

@@ -6,7 +6,21 @@ import pytest
 from playwright.sync_api import expect
 
 from harness import unique
-from pages import assert_fits, button, fill, go_to, heading, link, payload, region, rows, search, start_workflow, submit
+from pages import (
+    assert_fits,
+    assert_fits_a_phone,
+    button,
+    fill,
+    go_to,
+    heading,
+    link,
+    payload,
+    region,
+    rows,
+    search,
+    start_workflow,
+    submit,
+)
 from run_workflows import start_worker
 
 
@@ -74,6 +88,7 @@ def test_workers_are_listed_with_their_sdk_and_slots(cluster, client, page, scre
     page.goto(f"/namespaces/{namespace}/workflows")
     go_to(page, "Workers")
     expect(page.get_by_text("No worker’s heartbeat is known")).to_be_visible()
+    assert_fits_a_phone(page, screenshot, "workers-empty")
     start_worker(client, queue, namespace=namespace, identity="mailer@host-1", max_concurrent_activities=77)
     search(page, f'TaskQueue = "{queue}"')
     expect(rows(page)).to_have_text([re.compile(f"Runningmailer@host-1{queue}.*temporal-python")])

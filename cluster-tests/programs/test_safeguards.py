@@ -149,6 +149,14 @@ def test_a_retention_that_the_api_shortens_is_visible_and_can_be_undone(node):
     eventually(lambda: not any(node.count(namespace) for namespace in changes), "the deletion")
 
 
+def test_an_undone_retention_of_one_outcome_follows_the_default_once_it_is_unset(node):
+    namespace = node.create_namespace("undone")
+    before = node.json("retention", "describe", "-n", namespace)["outcomes"]["failed"]
+    node.rpc("UpdateNamespace", namespace=namespace, updateInfo={"data": {"bristlecone.retention.failed": "1s"}})
+    assert node.json("retention", "undo", "-n", namespace)["outcomes"]["failed"] == before | {"is_default": False}
+    assert node.json("retention", "unset", "failed", "-n", namespace)["outcomes"]["failed"] == before
+
+
 def test_an_undeletion_keeps_the_runs_that_expired_meanwhile(node):
     namespace = node.create_namespace("undeleted")
     node.close_runs(namespace, "kept")

@@ -115,7 +115,7 @@ fn missing_syncs(calls: &[Call]) -> Vec<String> {
 }
 
 /// A successful system call.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 struct Call {
     kind: Kind,
     /// For a rename, the new path.
@@ -220,6 +220,12 @@ impl Trace {
         let is_relevant = |call: &Call| Path::new(&call.path).starts_with(&self.root) && !is_output(call);
         let files = fs::read_dir(self.root.join("trace")).expect("list the trace").flatten();
         let texts = files.map(|file| fs::read_to_string(file.path()).expect("read the trace"));
-        texts.map(|text| text.lines().filter_map(Call::parse).filter(is_relevant).collect()).collect()
+        let calls_in = |text: String| {
+            let mut calls: Vec<_> = text.lines().filter_map(Call::parse).filter(is_relevant).collect();
+            // A new log segment is filled by thousands of writes, and `missing_syncs` would take quadratic time.
+            calls.dedup_by(|call, before| call == before && call.kind == Kind::Write && call.prepares_segment());
+            calls
+        };
+        texts.map(calls_in).collect()
     }
 }

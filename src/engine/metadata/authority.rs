@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::retention;
+use bristlecone_machine::retention::{self, format_period};
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::entity::Rejection;
 pub use bristlecone_proto::node::meta_call::Authority;
@@ -184,14 +184,12 @@ fn check_deletion(call: &Kind, deleted: &Namespace, reserved: &BTreeSet<String>)
     }
     let Kind::DeleteNamespace(delete) = call else { return Ok(()) };
     let (min, max) = (delete.configured_delay_nanos, delete.configured_delay_nanos.max(TENANT_DELAY_NANOS_MAX));
-    if (min..=max).contains(&duration_nanos(deleted.delete_delay.as_ref()).max(0)) {
-        return Ok(());
-    }
-    let [min, max] = [min, max].map(|nanos| nanos / 1_000_000_000);
-    Err(denied(format!(
-        "only a cluster admin can choose a deletion delay below {min}s (frontend.deleteNamespaceNamespaceDeleteDelay) \
-         or above {max}s"
-    )))
+    let bound = match duration_nanos(deleted.delete_delay.as_ref()).max(0) {
+        delay if delay < min => format!("below {} (frontend.deleteNamespaceNamespaceDeleteDelay)", format_period(min)),
+        delay if delay > max => format!("above {}", format_period(max)),
+        _ => return Ok(()),
+    };
+    Err(denied(format!("only a cluster admin can choose a deletion delay {bound}")))
 }
 
 fn of_namespace(before: &Namespace, after: &Namespace) -> Touched {

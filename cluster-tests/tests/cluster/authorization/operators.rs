@@ -48,8 +48,10 @@ async fn deletions(root: &Client, tenant: &Client, by_name: &Client) {
     overruled(by_name, &register(SHOP)).await;
     root.send(&message!(UndeleteNamespaceRequest { namespace: SHOP })).await.expect("restored");
 
-    for hours in [0, 31 * 24] {
+    for (hours, bound) in [(0, "delay below 1h"), (31 * 24, "delay above 30d")] {
         overruled(tenant, &delete(SHOP, hours)).await;
+        let refusal = tenant.send(&delete(SHOP, hours)).await.expect_err("refused");
+        assert!(refusal.message().contains(bound), "{refusal}");
     }
     tenant.send(&delete(SHOP, 2)).await.expect("deleted");
     tenant.send(&restore(name)).await.expect("a tenant undoes its own deletion");

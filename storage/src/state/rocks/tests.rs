@@ -749,7 +749,9 @@ fn an_ingest_makes_a_write_durable_that_follows_its_first_flush() {
     std::thread::scope(|scope| {
         let _writing = store.order.write();
         let ingest = scope.spawn(|| store.ingest(&files, &Batch::default()).unwrap());
+        let began = Instant::now();
         while store.persisted(b"early").unwrap().is_none() && !ingest.is_finished() {
+            assert!(began.elapsed().as_secs() < 60, "the ingest did not flush");
             std::thread::yield_now();
         }
         store.write_now(&put(b"written late")).unwrap();
