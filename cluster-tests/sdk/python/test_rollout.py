@@ -17,7 +17,8 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker, WorkerDeploymen
 
 from conftest import NODES, tolerating, until
 
-# Tasks that are lost with a node are retried after this time.
+# Activities and sticky tasks that are lost with a node are retried after this time. A started workflow task keeps its
+# default timeout: a busy worker needs seconds for 50 of them, and repeated timeouts make a workflow refuse updates.
 TASK_TIMEOUT = timedelta(seconds=2)
 
 
@@ -115,8 +116,7 @@ async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(cluster, cli
 
     async def start(kind, phase, count):
         """Starts workflows, and returns the build that ran the first step of each."""
-        options = dict(task_queue=name, task_timeout=TASK_TIMEOUT)
-        starts = (client.start_workflow(kind, id=f"{name}-{kind}-{phase}-{n}", **options) for n in range(count))
+        starts = (client.start_workflow(kind, id=f"{name}-{kind}-{phase}-{n}", task_queue=name) for n in range(count))
         handles = await asyncio.gather(*starts)
         return dict(zip(handles, await step(handles), strict=True))
 
