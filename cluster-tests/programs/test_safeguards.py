@@ -338,6 +338,8 @@ def test_keep_can_be_shortened_while_the_destination_rejects_writes(tmp_path):
         store.rename(tmp_path / "moved")
         store.touch()
         node.start_all()
-        changed = node.json("backup", "schedule", f"--to={store.as_uri()}", "--continuous", "--keep=5d")
-        assert changed["keep_seconds"] == 5 * 86_400
+        shorten = ["backup", "schedule", f"--to={store.as_uri()}", "--continuous", "--keep=5d"]
+        # This destination cannot be listed either, so the deletions cannot be shown.
+        assert "an unknown number of restore points" in node.cli(*shorten, succeeds=False)
+        assert node.json(*shorten, "--force")["keep_seconds"] == 5 * 86_400
         node.cli("backup", "schedule", f"--to={store.as_uri()}/new", "--continuous", succeeds=False)
