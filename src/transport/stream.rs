@@ -115,7 +115,7 @@ pub(super) fn join_stream(reader: FrameReader, writer: FrameWriter) -> Box<dyn B
     reader.half.unsplit(writer.half)
 }
 
-/// Waits for a reason to close a connection. Its task runs for every frame, but `reason` is polled only when it is woken.
+/// Waits for a reason to close a connection. Polls `reason` only when it is woken, and not for every frame.
 pub(super) async fn wait_for_close(reason: impl Future<Output = ConnectionError>) -> ConnectionError {
     FuturesUnordered::from_iter([reason]).select_next_some().await
 }

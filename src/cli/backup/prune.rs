@@ -54,7 +54,7 @@ async fn preview(
     options: PruneOptions,
     confirmation: &Confirmation,
 ) -> anyhow::Result<Option<String>> {
-    // A dry run reads a whole restore point back, so it is not worth its time if nobody will be asked.
+    // A dry run reads a whole restore point. With --yes there is no prompt, so list only the names.
     if confirmation.yes {
         let points = repository.expired_points(options.cutoff(), u64::MAX).await?;
         let (count, sample) = (points.count, points.lines().join("\n"));

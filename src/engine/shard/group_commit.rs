@@ -18,7 +18,7 @@
 //! - While tasks wait for polls, a prompt commit gains nothing. A worker that is short of slots has a backlog too, but
 //!   it waits for its completions. Workers have at least as many slots as they have taken tasks between two commits.
 //!
-//! The last two rules count callers and slots instead of requiring a rate, so they also work on a slow machine.
+//! The last two rules count callers and slots, and need only a low rate. So they also work on a slow machine.
 //!
 //! A shard whose commits take longer than a window does not pause. A pause only delays decisions, and is no different
 //! from a slow commit.
