@@ -241,16 +241,15 @@ impl PeerService {
                 self.queues.serve_delivery_check(from.node_id, check.deliveries);
                 response::Kind::Done(Done {})
             }
-            // The other requests are rare. They are boxed, so that they do not enlarge the future of every call.
-            request::Kind::List(list) => self.visibility.serve_list(list, deadline).boxed().await,
-            request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).boxed().await,
-            request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).boxed().await,
-            request::Kind::ListDirtyMarkers(list) => self.migration_scanner.serve_dirty_markers(list).boxed().await,
-            request::Kind::ScanRuns(scan) => self.migration_scanner.serve_scan(scan).boxed().await,
-            request::Kind::ListBlockedWork(list) => self.namespace_data.serve_blocked_work(list).boxed().await,
-            request::Kind::ListShardQueues(list) => self.namespace_data.serve_queues(list).boxed().await,
+            request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
+            request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
+            request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,
+            request::Kind::ListDirtyMarkers(list) => self.migration_scanner.serve_dirty_markers(list).await,
+            request::Kind::ScanRuns(scan) => self.migration_scanner.serve_scan(scan).await,
+            request::Kind::ListBlockedWork(list) => self.namespace_data.serve_blocked_work(list).await,
+            request::Kind::ListShardQueues(list) => self.namespace_data.serve_queues(list).await,
             request::Kind::ListNodeQueues(selection) => response::Kind::QueuePage(self.queues.list(selection)),
-            request::Kind::Backup(call) => self.backup.serve(*call).boxed().await,
+            request::Kind::Backup(call) => self.backup.serve(*call).await,
             request::Kind::Meta(call) => {
                 let leads = self.router.metadata().group().leadership().borrow().is_local;
                 let authority = call.authority();
@@ -258,33 +257,28 @@ impl PeerService {
                     // Forward the member's update to the leader. A node whose address has changed may be able to reach
                     // only this node, and the leader cannot contact it because the leader still has its old address.
                     Some(meta_call::Kind::UpdateMember(member)) if !leads && member.node_id == from.node_id => {
-                        match self.router.metadata().call(meta_call::Kind::UpdateMember(member), deadline).boxed().await
-                        {
+                        match self.router.metadata().call(meta_call::Kind::UpdateMember(member), deadline).await {
                             Ok(reply) => response::Kind::Meta(reply),
                             Err(rejection) => response::Kind::Failed(rejection),
                         }
                     }
-                    Some(kind) => self.router.metadata().serve(kind, authority).boxed().await,
+                    Some(kind) => self.router.metadata().serve(kind, authority).await,
                     None => response::Kind::Failed(reply::not_understood("metadata call")),
                 }
             }
             request::Kind::AwaitMetaIndex(index) => {
-                self.router
-                    .metadata()
-                    .await_index(index, deadline.saturating_duration_since(Instant::now()))
-                    .boxed()
-                    .await;
+                self.router.metadata().await_index(index, deadline.saturating_duration_since(Instant::now())).await;
                 response::Kind::Done(Done {})
             }
-            request::Kind::AskMigrationProxy(ask) => response::Kind::MigrationProxy(
-                self.router.metadata().serve_migration_proxy(ask, deadline).boxed().await,
-            ),
-            request::Kind::Join(join) => self.serve_join(from, join, deadline).boxed().await,
+            request::Kind::AskMigrationProxy(ask) => {
+                response::Kind::MigrationProxy(self.router.metadata().serve_migration_proxy(ask, deadline).await)
+            }
+            request::Kind::Join(join) => self.serve_join(from, join, deadline).await,
             request::Kind::Promise(_) => response::Kind::Failed(unavailable("the node is in a cluster already")),
             request::Kind::Status(status) => response::Kind::Status(self.control.serve_status(status)),
             request::Kind::DescribeQueue(describe) => response::Kind::Queue(self.queues.describe(describe)),
             request::Kind::DescribeLimits(describe) => response::Kind::Limits(self.queues.describe_limits(&describe)),
-            request::Kind::QueryTaskResult(answer) => self.dispatcher.serve_query_result(answer).boxed().await,
+            request::Kind::QueryTaskResult(answer) => self.dispatcher.serve_query_result(answer).await,
             request::Kind::NexusTaskResult(result) => self.dispatcher.serve_nexus_result(*result),
             request::Kind::ListWorkers(list) => self.workers.serve_list_workers(&list.namespace_id),
             request::Kind::WorkerShutdown(shut) => {
@@ -295,38 +289,39 @@ impl PeerService {
                 let Some(shard_control::Kind::TransferTo(to)) = control.kind else {
                     return response::Kind::Failed(reply::not_understood("shard control request"));
                 };
-                match self.control.transfer_local_leader(control.group_id, to).boxed().await {
+                match self.control.transfer_local_leader(control.group_id, to).await {
                     Ok(()) => response::Kind::Done(Done {}),
                     Err(rejection) => response::Kind::Failed(rejection),
                 }
             }
-            request::Kind::LockFeatureLevel(level) => match self.control.node().levels.lock(level).boxed().await {
+            request::Kind::LockFeatureLevel(level) => match self.control.node().levels.lock(level).await {
                 Ok(()) => response::Kind::Done(Done {}),
                 Err(rejection) => response::Kind::Failed(rejection),
             },
             request::Kind::WithdrawPolls(_) => {
-                self.queues.serve_withdrawal(from.node_id).boxed().await;
+                self.queues.serve_withdrawal(from.node_id).await;
                 response::Kind::Done(Done {})
             }
             request::Kind::FlushDeliveries(_) => {
-                self.queues.serve_flush(from.node_id, deadline).boxed().await;
+                self.queues.serve_flush(from.node_id, deadline).await;
                 response::Kind::Done(Done {})
             }
-            request::Kind::CheckArchive(check) => self.control.archives().serve_check(check).boxed().await,
+            request::Kind::CheckArchive(check) => self.control.archives().serve_check(check).await,
+            // Boxed, so that these rare requests do not enlarge the future of every other one.
             request::Kind::Measure(_) => {
                 response::Kind::Measurements(Box::new(self.diagnoser.local_measurements().boxed().await))
             }
             request::Kind::Collect(_) => response::Kind::Details(self.diagnoser.local_details().boxed().await),
             request::Kind::Ping(_) => response::Kind::Done(Done {}),
             request::Kind::Retire(_) => {
-                self.control.retire_local(StopPhase::Drained).boxed().await;
+                self.control.retire_local(StopPhase::Drained).await;
                 response::Kind::Done(Done {})
             }
             // A node with TLS serves this request before it gets here (`node/peer_tls`).
             request::Kind::FetchAuthority(_) => {
                 response::Kind::Failed(reply::failed_precondition("this node does not use the built-in CA"))
             }
-            request::Kind::HashRows(hash) => self.control.serve_hash_rows(hash).boxed().await,
+            request::Kind::HashRows(hash) => self.control.serve_hash_rows(hash).await,
             request::Kind::RepairReplica(repair) => self.control.serve_repair_replica(repair),
             request::Kind::ReadSnapshot(_) => {
                 response::Kind::Failed(reply::plain(reply::code::UNIMPLEMENTED, "snapshots are sent through Raft"))

@@ -40,7 +40,7 @@ use super::peer_state::{PeerState, Route};
 use super::peers::Change;
 use super::relay::{self, Probation, Relays};
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
-use super::stream::{ConnectionError, FrameReader, PING_AFTER, wait_for_close};
+use super::stream::{ConnectionError, FrameReader, PING_AFTER};
 use super::tls::{CLOSE_TIMEOUT, PeerTls};
 
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -290,20 +290,14 @@ impl Link {
         let Connection { mut reader, mut writer, peer, process, proof, .. } = connection;
         let rerouted = probation
             .map(|probation| Box::pin(probation.direct_link_works(&self.context, peer.node_id, &peer.address)));
-        let closed = wait_for_close(async {
-            tokio::select! {
-                biased;
-                why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
-                error = proof.withdrawn() => error,
-                Some(()) = OptionFuture::from(rerouted) => ConnectionError::Rerouted,
-                () = self.peer_state.path_fails_after(Instant::now()) => ConnectionError::PathFailed,
-            }
-        });
         let error = tokio::select! {
             biased;
             error = self.read_responses(&mut reader) => error,
             error = writer.drain(&self.send_queue, PING_AFTER) => error,
-            error = closed => error,
+            why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
+            error = proof.withdrawn() => error,
+            Some(()) = OptionFuture::from(rerouted) => ConnectionError::Rerouted,
+            () = self.peer_state.path_fails_after(Instant::now()) => ConnectionError::PathFailed,
         };
         if matches!(error, ConnectionError::Withdrawn | ConnectionError::Rerouted) && self.lane == Lane::Calls {
             let finish = async {

@@ -36,7 +36,7 @@ use super::peer_state::{LaneGuard, PeerState, Process};
 use super::peers::Peers;
 use super::relay;
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
-use super::stream::{ConnectionError, FrameReader, PING_AFTER, join_stream, wait_for_close};
+use super::stream::{ConnectionError, FrameReader, PING_AFTER, join_stream};
 use super::tls::CLOSE_TIMEOUT;
 
 /// Memory charged for the task that serves a request, in addition to the request itself.
@@ -149,8 +149,8 @@ async fn serve_connection(
         biased;
         error = session.read(&mut reader) => error,
         error = writer.drain(&session.send_queue, ping_after) => error,
-        error = wait_for_close(superseded) => error,
-        error = wait_for_close(proof.withdrawn()) => error,
+        error = superseded => error,
+        error = proof.withdrawn() => error,
     };
     if error == ConnectionError::Withdrawn && lane == Lane::Calls && peer_state.is_some() {
         writer.close().await;

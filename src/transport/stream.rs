@@ -14,8 +14,6 @@ use std::time::Duration;
 use bristlecone_proto::Message;
 use bristlecone_storage::runtime::first_tick_after;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use metrics::{Counter, counter};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -113,11 +111,6 @@ pub(super) fn split_stream(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWr
 /// Undoes [`split_stream`]. The other side must be waiting, because bytes that were read ahead are dropped.
 pub(super) fn join_stream(reader: FrameReader, writer: FrameWriter) -> Box<dyn ByteStream> {
     reader.half.unsplit(writer.half)
-}
-
-/// Waits for a reason to close a connection. Polls `reason` only when it is woken, and not for every frame.
-pub(super) async fn wait_for_close(reason: impl Future<Output = ConnectionError>) -> ConnectionError {
-    FuturesUnordered::from_iter([reason]).select_next_some().await
 }
 
 #[derive(Debug)]
