@@ -131,13 +131,15 @@ impl Repository {
     /// # Errors
     /// [`Error::Store`].
     pub async fn expired_points(&self, cutoff: UnixNanos, count_max: u64) -> Result<PointSample, Error> {
-        let (mut expired, mut points, mut last) = (PointSample::default(), self.points(), None);
+        let (mut expired, mut earlier) = (PointSample::default(), PointSample::default());
+        let (mut points, mut newest) = (self.points(), None);
         while expired.count < count_max
             && let Some(point) = points.try_next().await?.filter(|point| point.time <= cutoff)
         {
-            if let Some(replaced) = last.replace(point) {
-                expired.add(replaced);
+            if replaces(&point, newest.as_ref()) {
+                (expired, newest) = (earlier.clone(), Some(point.clone()));
             }
+            earlier.add(point);
         }
         Ok(expired)
     }
@@ -211,7 +213,7 @@ impl Repository {
         let (mut bounds, mut points) = (Bounds::default(), self.points());
         while let Some(point) = points.try_next().await?.filter(|point| point.time <= now) {
             bounds.oldest.get_or_insert_with(|| point.clone());
-            if !point.is_inconsistent || bounds.newest.as_ref().is_none_or(|newest| newest.is_inconsistent) {
+            if replaces(&point, bounds.newest.as_ref()) {
                 if point.time <= cutoff {
                     bounds.at_cutoff = Some(point.clone());
                 }
@@ -344,4 +346,9 @@ impl Pruner<'_> {
         }
         Ok(self.pruned.objects - before)
     }
+}
+
+/// Returns whether `point` can replace an earlier one. A recovered point replaces no regular one.
+fn replaces(point: &PointRef, earlier: Option<&PointRef>) -> bool {
+    !point.is_inconsistent || earlier.is_none_or(|earlier| earlier.is_inconsistent)
 }

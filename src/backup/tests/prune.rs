@@ -162,7 +162,8 @@ async fn a_recovered_point_replaces_no_regular_one() {
     let (base, regular) = source.backup().await;
     source.advance(HOUR);
     let recovered = source.put_point(&Point { is_inconsistent: true, ..source.current_point(&base) }).await;
-    prune(&source, 0, false).await.unwrap();
+    let shown = source.repository.expired_points(source.clock.wall(), u64::MAX).await.unwrap();
+    assert_eq!(prune(&source, 0, false).await.unwrap().points, shown);
     assert_eq!(assert_all_points_restore(&source).await, [regular, recovered]);
 }
 

@@ -145,7 +145,8 @@ backup:
   fullEvery: ""
   # Read the backups back at this interval. By default 24h.
   verifyEvery: ""
-  # Accept values that end continuous backup, or whose `keep` deletes restore points. Set it for one upgrade only.
+  # Accept values that end continuous backup, cut `keep` by more than half, or delete restore points. Set it for one
+  # upgrade only.
   force: false
   # A Secret whose `key` is a file from `bristlecone backup generate-key`. It encrypts backups, and decrypts the one to
   # restore. Keep a copy outside Kubernetes: without it, the backups are worthless.

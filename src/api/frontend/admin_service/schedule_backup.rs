@@ -86,7 +86,7 @@ async fn loss_of_points(admin: &Admin, target: &Target, schedule: Schedule) -> R
         Err(_) => Some(format!("delete an unknown number of {which} (the count did not finish)")),
         Ok(Err(error)) => Some(format!("delete an unknown number of {which} ({error})")),
         Ok(Ok(points)) if points.count > 0 => {
-            let bound = if points.count == COUNTED_POINTS_MAX { "at least " } else { "" };
+            let bound = if points.count >= COUNTED_POINTS_MAX { "at least " } else { "" };
             let (count, sample) = (points.count, points.lines().join("\n"));
             Some(format!("delete {bound}{count} {which}, and then later ones as they expire:\n{sample}"))
         }

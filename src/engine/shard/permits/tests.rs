@@ -276,3 +276,27 @@ fn freeing_a_permit_twice_frees_no_other() {
     permits.on_row(&other, "s", 5, None);
     assert_eq!((permits.queues.len(), permits.bytes()), (0, 0));
 }
+
+#[test]
+fn silent_attempts_are_bounded_for_each_worker_and_each_version() {
+    let (mut permits, queue) = (Permits::default(), LimitedQueue::new("n", "q"));
+    let mut granted = Vec::new();
+    for worker in (0..=SILENT_WORKERS_MAX).map(|number| number.to_string()) {
+        for event in 0..=i64::from(SILENT_ATTEMPTS_MAX) {
+            if permits.wants_silent_attempt(&queue, "v1", &worker) {
+                let (busy_version, busy_worker) = (Some("v1".into()), worker.clone());
+                let permit = Permit { task_queue: "q".into(), busy_version, busy_worker, ..Permit::default() };
+                permits.on_row(&entity(), &worker, event, Some(permit));
+                granted.push((worker.clone(), event));
+            }
+        }
+    }
+    assert_eq!(granted.len(), SILENT_WORKERS_MAX * SILENT_ATTEMPTS_MAX as usize);
+    assert!(permits.wants_silent_attempt(&queue, "v2", "new"));
+
+    for (worker, event) in granted.iter().filter(|(worker, _)| worker == "0") {
+        assert!(!permits.wants_silent_attempt(&queue, "v1", "new"));
+        permits.on_row(&entity(), worker, *event, None);
+    }
+    assert!(permits.wants_silent_attempt(&queue, "v1", "new"), "a worker's attempts have all ended");
+}
