@@ -50,6 +50,7 @@ async fn every_scenario_runs_without_errors() {
         assert_eq!(wrong, [Some(0); 4], "{scenario}: {report}");
         let measured = if field("calls") == Some(0) { field("workflows") } else { field("calls") };
         assert_eq!(measured.map(|n| n.to_string()), Some(count), "{scenario}: {report}");
+        assert!(scenario != "latency" || field("concurrency") == Some(1), "{report}");
         let verified = report["verified_at_server"].as_u64();
         assert_eq!(verified, field("workflows"), "{scenario}: {report}");
     }

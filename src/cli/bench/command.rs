@@ -91,7 +91,7 @@ impl Args {
             scenario: self.scenario,
             count: self.count,
             warmup: self.warmup,
-            concurrency: self.concurrency,
+            concurrency: if self.scenario == Scenario::Latency { 1 } else { self.concurrency },
             rate: self.rate,
             pollers: self.pollers,
             eager: !self.no_eager,

@@ -65,8 +65,7 @@ pub async fn start_all(
     // In a scenario that measures calls, the rate applies to those calls. The workflows that receive the calls are
     // started without a rate limit.
     let rate = config.rate.filter(|_| config.scenario.calls().is_none());
-    let concurrency = if config.scenario == Scenario::Latency { 1 } else { config.concurrency };
-    let drive = drive(plan.workflows(), concurrency, rate, one);
+    let drive = drive(plan.workflows(), config.concurrency, rate, one);
     tokio::select! {
         driven = drive => driven,
         // Without this, a lost workflow would block its starter forever.
