@@ -321,7 +321,9 @@ is_running() {
   pid=$(node_pid "$1")
   # Minimal Linux systems have no ps.
   if [ -d /proc/self ]; then
-    grep -qs bristlecone "/proc/$pid/comm" && has_live_thread "$pid"
+    # The id may have been reused. A server with another file name is recognized by its log.
+    { grep -qs bristlecone "/proc/$pid/comm" || [ "/proc/$pid/fd/1" -ef "$(node_dir "$1")/log" ]; } &&
+      has_live_thread "$pid"
   else
     [ "$pid" != 0 ] && ps -o stat=,comm= -p "$pid" | grep -q '^[^Z].*bristlecone'
   fi

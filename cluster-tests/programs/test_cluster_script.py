@@ -20,6 +20,7 @@ class LocalCluster(Endpoint):
 
     def __init__(self, directory):
         self.directory, self.target, self.first_port = directory / "cluster", directory / "target", free_port()
+        self.program = PROGRAM
         # The tests have no network, so `demo` has to find the SDK installed.
         (self.target / "tools").mkdir(parents=True)
         (self.target / "tools" / "python").symlink_to(sys.prefix)
@@ -29,7 +30,7 @@ class LocalCluster(Endpoint):
 
     def variables(self):
         return {
-            "BRISTLECONE_BIN": PROGRAM,
+            "BRISTLECONE_BIN": str(self.program),
             "BRISTLECONE_CLUSTER_DIR": str(self.directory),
             "BRISTLECONE_FIRST_PORT": str(self.first_port),
             "CARGO_TARGET_DIR": str(self.target),
@@ -117,6 +118,14 @@ def test_a_cluster_is_started_changed_stopped_and_deleted(cluster):
     assert cluster.listening() == []
     cluster("clean")
     assert not cluster.directory.exists()
+
+
+def test_a_binary_with_another_name_is_started_and_stopped(cluster, tmp_path):
+    cluster.program = tmp_path / "renamed"
+    cluster.program.symlink_to(PROGRAM)
+    assert "not running" not in cluster("up", "--detach")
+    cluster("down")
+    eventually(lambda: cluster.listening() == [], "the end of the nodes")
 
 
 def test_a_secured_cluster_tells_clients_how_to_connect(cluster):
