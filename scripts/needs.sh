@@ -6,6 +6,8 @@
 
 # The newer release of Temporal, with which the long tier compares too.
 temporal_server=v1.32.1
+# The oldest and the newest of the older releases from which a namespace can move.
+older_temporal_servers=(v1.22.7 v1.30.4)
 
 # need_program PROGRAM [PACKAGE…]: installs the Debian packages, by default that of the same name, if it is missing.
 need_program() {
@@ -56,6 +58,7 @@ need_tun() { need_root && unshare --net ip tuntap add dev probe mode tun; }
 # ---------------------------------------------------------------- programs
 
 need_haproxy() { need_program haproxy; }
+need_nginx() { need_program nginx nginx-light; }
 need_openssl() { need_program openssl; }
 need_python3() { has python3; }
 need_strace() { need_program strace && strace -o /dev/null true; }
@@ -115,6 +118,22 @@ need_newer_temporal() {
   [ ! -x "$dir/server" ] || [ ! -x "$dir/sql" ] || return 0
   has go && say "building Temporal $temporal_server (about six minutes on two cores)" &&
     CGO_ENABLED=0 GOBIN=$dir go install go.temporal.io/server/cmd/{server,tools/sql}"@$temporal_server"
+}
+
+# Builds the servers of Temporal's older releases, once, and exports their paths, separated by colons, as
+# BRISTLECONE_OLDER_TEMPORAL. Set that variable to test other releases.
+need_older_temporal() {
+  local version dir paths=
+  [ -z "${BRISTLECONE_OLDER_TEMPORAL:-}" ] || return 0
+  for version in "${older_temporal_servers[@]}"; do
+    dir=$tools/temporal-$version
+    paths+=:$dir/server
+    [ ! -x "$dir/server" ] || continue
+    has go || return
+    say "building Temporal $version (about six minutes on two cores)"
+    CGO_ENABLED=0 GOBIN=$dir go install "go.temporal.io/server/cmd/server@$version" || return
+  done
+  export BRISTLECONE_OLDER_TEMPORAL=${paths#:}
 }
 
 need_postgres() { need_conda_program postgres postgresql; }

@@ -13,6 +13,8 @@ TOOLS = Path(os.environ.get("BRISTLECONE_TOOLS", TARGET / "tools"))
 IS_FULL = bool(os.environ.get("BRISTLECONE_FULL"))
 # The server of Temporal's newer release, if this run uses it instead of the CLI's development server.
 NEWER_SERVER = os.environ.get("BRISTLECONE_TEMPORAL_SERVER")
+# The servers of Temporal's older releases, from which the tests with the marker `older` migrate.
+OLDER_SERVERS = [path for path in os.environ.get("BRISTLECONE_OLDER_TEMPORAL", "").split(":") if path]
 
 
 def inherited_variables():

@@ -15,7 +15,7 @@ import zlib
 import pytest
 
 from harness import process
-from harness.environment import NEWER_SERVER
+from harness.environment import NEWER_SERVER, OLDER_SERVERS
 
 TIERS = ("quick", "ci", "long")
 
@@ -73,7 +73,7 @@ def _selected_share():
 
 
 def _tier(item):
-    if item.get_closest_marker("long") or item.get_closest_marker("newer"):
+    if any(item.get_closest_marker(name) for name in ("long", "newer", "older")):
         return "long"
     return "quick" if item.get_closest_marker("quick") else "ci"
 
@@ -81,6 +81,8 @@ def _tier(item):
 def _is_selected(item, tiers, share):
     if item.get_closest_marker("newer"):
         return "long" in tiers and bool(NEWER_SERVER)
+    if item.get_closest_marker("older"):
+        return "long" in tiers and bool(OLDER_SERVERS)
     if _tier(item) in tiers:
         return True
     marker = item.get_closest_marker("long")

@@ -14,13 +14,13 @@ class Proxy(grpc.GenericRpcHandler):
     """`calls` has the names of the methods that were called, and `rewrite` maps a name to a function of its response.
 
     A caller without `api_key`, if that is set, is denied, and so is any call of the admin service if it is closed.
-    The methods in `ignored` succeed without reaching Temporal.
+    The methods in `ignored` succeed without reaching Temporal, and those in `rejected` fail with their status code.
     """
 
     def __init__(self, channel, api_key, is_admin_closed):
         self.channel, self.api_key, self.is_admin_closed = channel, api_key, is_admin_closed
         self.address, self.calls, self.rewrite = None, [], {}
-        self.frozen, self.ignored = {}, set()
+        self.frozen, self.ignored, self.rejected = {}, set(), {}
 
     def freeze(self, workflow_id):
         """Repeats the next state that the admin service shows of a workflow, until `frozen` is cleared."""
@@ -35,6 +35,8 @@ class Proxy(grpc.GenericRpcHandler):
         has_key = not self.api_key or headers.get("authorization") == f"Bearer {self.api_key}"
         if not has_key or (self.is_admin_closed and "AdminService" in details.method):
             context.abort(grpc.StatusCode.PERMISSION_DENIED, "Request unauthorized.")
+        if code := self.rejected.get(name):
+            context.abort(code, "the proxy has rejected the call")
         if name in self.ignored:
             return b""
         try:

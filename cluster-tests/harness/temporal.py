@@ -1,5 +1,6 @@
-"""Temporal's own servers: the CLI's development server, or a newer release if the environment names one."""
+"""Temporal's own servers: the CLI's development server, and the other releases that the environment names."""
 
+import functools
 import json
 import os
 import shutil
@@ -7,11 +8,12 @@ import sqlite3
 import subprocess
 import tempfile
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 from temporalio.client import Client
 
-from harness.environment import NEWER_SERVER
+from harness.environment import NEWER_SERVER, OLDER_SERVERS
 from harness.ports import free_port
 from harness.process import Endpoint, Process, unique
 from harness.wait import eventually
@@ -24,8 +26,31 @@ CACHE_SETTINGS = {
     "system.forceSearchAttributesCacheRefreshOnRead": True,
     "system.namespaceCacheRefreshInterval": "500ms",
 }
+# Updates are off by default before 1.25.
+OLDER_SETTINGS = {
+    "frontend.enableUpdateWorkflowExecution": True,
+    "frontend.enableUpdateWorkflowExecutionAsyncAccepted": True,
+}
 # `is_global_namespace_enabled: true`, to be appended to the cluster's stored record.
 GLOBAL_NAMESPACES = b"\x48\x01"
+
+
+@dataclass(frozen=True, order=True)
+class Release:
+    """An older release, 1.`minor`, and the path of its server."""
+
+    minor: int
+    program: str
+
+    def __str__(self):
+        return f"1.{self.minor}"
+
+
+@functools.cache
+def older_releases():
+    """Returns each `Release` that the environment names, oldest first."""
+    versions = {path: subprocess.check_output([path, "--version"], text=True) for path in OLDER_SERVERS}
+    return sorted(Release(int(version.split(".")[1]), path) for path, version in versions.items())
 
 
 class Temporal(Endpoint):
@@ -73,6 +98,61 @@ def temporal_server(settings, *, search_attributes=None, is_persistent=False, ac
 
 
 @contextmanager
+def older_server(release, settings, *, database=None):
+    """Runs a `Temporal` of an older `Release`. It keeps its data in the SQLite file `database`, or else in memory."""
+    server = Temporal()
+    config = _config(server)
+    if database:
+        for store in config["persistence"]["datastores"].values():
+            attributes = {"setup": "true", "synchronous": "off"}
+            store["sql"] |= {"databaseName": str(database), "connectAttributes": attributes}
+    with tempfile.TemporaryDirectory(prefix="temporal-") as directory:
+        command = [release.program, f"--root={directory}", "--config=.", "--env=temporal"]
+        with _configured_server(server, Path(directory), command, config, OLDER_SETTINGS | settings, {}):
+            yield server
+
+
+@contextmanager
+def upgraded_server(database, settings):
+    """Runs the development server on the data that an `older_server` has left in `database`.
+
+    Temporal has no tool that upgrades an SQLite schema, so the rows are copied into a new database.
+    """
+    server = Temporal()
+    with tempfile.TemporaryDirectory(prefix="temporal-") as name:
+        directory = Path(name)
+        with _development_server(server, directory, settings, {}, is_persistent=True, accepts_imports=False):
+            pass
+        (directory / "temporal.log").unlink()
+        _copy_rows(database, directory / "temporal.db")
+        with _development_server(server, directory, settings, {}, is_persistent=True, accepts_imports=False):
+            yield server
+
+
+def _copy_rows(source, target):
+    """Replaces the rows of `target` with those of `source`, in the columns that both have. Keeps its cluster record."""
+    with closing(sqlite3.connect(target)) as connection, connection:
+
+        def columns(table, schema, condition="true"):
+            query = f"SELECT name FROM pragma_table_info(?, ?) WHERE {condition}"
+            return {name for [name] in connection.execute(query, [table, schema])}
+
+        connection.execute("ATTACH ? AS source", [str(source)])
+        # Triggers fill the full-text indexes, whose tables have other types.
+        tables = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'table'"
+        for [table] in connection.execute(tables).fetchall():
+            if table.startswith(("sqlite_", "cluster_metadata")):
+                continue
+            connection.execute(f"DELETE FROM main.{table}")
+            if common := columns(table, "main") & columns(table, "source"):
+                # New columns that need a value get an empty one.
+                added = columns(table, "main", '"notnull" AND dflt_value IS NULL') - common
+                names, values = ", ".join([*common, *added]), ", ".join([*common, *["''"] * len(added)])
+                connection.execute(f"INSERT INTO main.{table} ({names}) SELECT {values} FROM source.{table}")
+        connection.execute("DELETE FROM main.cluster_membership")
+
+
+@contextmanager
 def _development_server(server, directory, settings, search_attributes, is_persistent, accepts_imports):
     database = directory / "temporal.db"
     command = ["temporal", "server", "start-dev", "--headless", "--ip=127.0.0.1", f"--port={server.port}"]
@@ -107,36 +187,45 @@ def development_flags(settings, search_attributes):
 
 @contextmanager
 def _newer_server(server, directory, settings, search_attributes, is_persistent, accepts_imports):
-    config_file, settings_file = directory / "temporal.yaml", directory / "settings.yaml"
-    config = _newer_config([server.port, *(free_port() for _ in range(7))], server.http_port, settings_file)
+    config = _config(server)
     config["clusterMetadata"]["enableGlobalNamespace"] = accepts_imports
     with ExitStack() as stack:
         if is_persistent:
             config["persistence"] |= {"datastores": stack.enter_context(_postgres(directory)), "numHistoryShards": 4}
-        # JSON is valid YAML.
-        config_file.write_text(json.dumps(config))
-        settings_file.write_text(json.dumps({key: [{"value": it}] for key, it in (CACHE_SETTINGS | settings).items()}))
-        command = [NEWER_SERVER, "--config-file", config_file, "--allow-no-auth", "start"]
-        process = stack.enter_context(Process(command, directory / "temporal.log"))
+        command = [NEWER_SERVER, "--config-file", directory / "temporal.yaml"]
+        with _configured_server(server, directory, command, config, settings, search_attributes):
+            yield
+
+
+@contextmanager
+def _configured_server(server, directory, command, config, settings, search_attributes):
+    """Runs a release's own server. `command` must make it read `temporal.yaml` in `directory`."""
+    settings_file = directory / "settings.yaml"
+    config = config | {"dynamicConfigClient": {"filepath": str(settings_file), "pollInterval": "1m"}}
+    # JSON is valid YAML.
+    (directory / "temporal.yaml").write_text(json.dumps(config))
+    settings_file.write_text(json.dumps({key: [{"value": it}] for key, it in (CACHE_SETTINGS | settings).items()}))
+    with Process([*command, "--allow-no-auth", "start"], directory / "temporal.log") as process:
         create = "operator", "namespace", "create", "-n", "default", "--retention=24h"
         process.wait_until(lambda: server.temporal(*create) is not None, "Temporal to start")
         server.add_search_attributes("default", search_attributes)
         yield
 
 
-def _newer_config(ports, http_port, settings):
-    """Configures one process with all services and no files. The first of the eight ports is the API's."""
+def _config(server):
+    """Configures one process with all services and no files."""
+    ports = [server.port, *(free_port() for _ in range(7))]
     names = ["frontend", "history", "matching", "worker"]
     services = {
         name: {"rpc": {"grpcPort": port, "membershipPort": membership_port, "bindOnLocalHost": True}}
         for name, port, membership_port in zip(names, ports[:4], ports[4:], strict=True)
     }
-    services["frontend"]["rpc"]["httpPort"] = http_port
+    services["frontend"]["rpc"]["httpPort"] = server.http_port
     database = {"pluginName": "sqlite", "connectAddr": "localhost", "connectProtocol": "tcp", "maxConns": 1}
     database["connectAttributes"] = {"mode": "memory", "cache": "private"}
     stores = {name: {"sql": database | {"databaseName": name}} for name in ["main", "visibility"]}
     cluster = {"enabled": True, "initialFailoverVersion": 1}
-    cluster |= {"rpcAddress": f"127.0.0.1:{ports[0]}", "httpAddress": f"127.0.0.1:{http_port}"}
+    cluster |= {"rpcAddress": server.address, "httpAddress": server.http_address}
     return {
         "log": {"stdout": True, "level": "warn"},
         "persistence": {
@@ -153,7 +242,6 @@ def _newer_config(ports, http_port, settings):
             "currentClusterName": "active",
             "clusterInformation": {"active": cluster},
         },
-        "dynamicConfigClient": {"filepath": str(settings), "pollInterval": "1m"},
     }
 
 

@@ -11,6 +11,9 @@ SETTINGS = CACHE_SETTINGS | {
     "frontend.namespaceRPS.visibility": 1000,
     "matching.numTaskqueueReadPartitions": 1,
     "matching.numTaskqueueWritePartitions": 1,
+    # Temporal deletes a closed run only after these checkpoints.
+    "history.transferProcessorUpdateAckInterval": "1s",
+    "history.visibilityProcessorUpdateAckInterval": "1s",
 }
 # What Temporal has for those keys unless it is tuned for tests.
 DEFAULT_SETTINGS = {
@@ -20,6 +23,13 @@ DEFAULT_SETTINGS = {
     "frontend.namespaceRPS.visibility": 10,
     "matching.numTaskqueueReadPartitions": 4,
     "matching.numTaskqueueWritePartitions": 4,
+}
+# The first minor release of Temporal that has each feature. Tests leave it out, or replace it, on earlier ones.
+FEATURES = {
+    # Current SDKs repeat an update until the response has a stage.
+    "update stages": 23,
+    "resets with pending children": 27,
+    "public request ids": 28,
 }
 # The HTTP/2 frame that asks a client to make its next calls on a new connection.
 GO_AWAY = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
@@ -41,6 +51,11 @@ class Bristlecone(Cluster):
 def temporal_server(accepts_imports=True, settings=None):
     """Runs a persistent `harness.temporal.Temporal`. `settings` replace those that are tuned for tests."""
     return temporal.temporal_server(SETTINGS | (settings or {}), is_persistent=True, accepts_imports=accepts_imports)
+
+
+def has(release, feature):
+    """Returns whether a `harness.temporal.Release` has one of the `FEATURES`. None stands for the current release."""
+    return release is None or release.minor >= FEATURES[feature]
 
 
 class Balancer:

@@ -64,7 +64,7 @@ async def test_a_backup_from_before_the_cutover_does_not_return_to_temporal(star
         migrate = Migration(original, temporal, namespace)
         await migrate.start(*KEY, via=secured)
         await migrate.until(lambda status: status["schedules_copied"] == 1, "the schedule")
-        original.back_up_and_die(lambda: original.migrate("cutover", namespace, *PATIENT))
+        original.back_up_and_die(lambda: original.migrate("cutover", namespace, *PATIENT, "--no-lock"))
 
         restored = start_node(original, *["--clone"] * is_clone)
         migrate = Migration(restored, temporal, namespace)
@@ -88,6 +88,18 @@ async def test_a_backup_from_before_the_cutover_does_not_return_to_temporal(star
             assert len((await order.fetch_history()).events) == 3
             assert (await schedule.describe()).schedule.state == ScheduleState()
     await schedule.delete()
+
+
+@pytest.mark.long
+async def test_a_restored_copy_is_served_if_temporal_is_lost(start_node, temporal, namespace):
+    migrate = Migration(original := start_node(), temporal, namespace)
+    await begin(await temporal.connect(namespace), "order")
+    await migrate.listed(1)
+    await migrate.start("--wait")
+    original.back_up_and_die()
+    resume(restored := start_node(original))
+    await Migration(restored, temporal, namespace)("cutover", "--without-temporal", "--yes")
+    restored.signal(namespace, "served")
 
 
 @pytest.mark.long

@@ -1,7 +1,8 @@
 """The drill: Go and Python applications keep running while their namespace moves here, under crashes, and back.
 
-The applications check their own balances, and exit on any error. They connect to a balancer, which stands for the
-address that an operator changes. Temporal has its default caches, rate limits and partitions.
+The applications check their own balances, and exit on any error but a query's timeout, which `check_queries` judges.
+They connect to a balancer, which stands for the address that an operator changes. Temporal has its default caches, rate
+limits and partitions.
 """
 
 import asyncio
@@ -11,11 +12,17 @@ import sys
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import datetime
+from itertools import takewhile
 from pathlib import Path
 
+import pytest
+
+from calls import Calls
 from harness import NODES, TIMEOUT, until
+from harness.nginx import nginx
+from harness.temporal import older_releases, older_server
 from orders import events_of
-from servers import DEFAULT_SETTINGS, Balancer, Bristlecone, temporal_server
+from servers import DEFAULT_SETTINGS, Balancer, Bristlecone, has, temporal_server
 
 FEE_INTERVAL_SECONDS = 4
 
@@ -54,8 +61,61 @@ async def application(log, *command):
         await process.wait()
 
 
+async def start_applications(stack, directory, address, namespace, release):
+    """Returns each `Application` by its name, which is also its task queue."""
+    programs = {
+        "go": [Path(os.environ["BRISTLECONE_GO_PROGRAMS"]) / "migration"],
+        "python": [sys.executable, Path(__file__).with_name("application.py")],
+    }
+    applications = {
+        name: await stack.enter_async_context(application(directory / name, *program, address, namespace))
+        for name, program in programs.items()
+    }
+    if not has(release, "update stages"):
+        await asyncio.gather(*(each.do("infer_stages") for each in applications.values()))
+    return applications
+
+
 async def test_applications_keep_running_while_their_namespace_moves_here_and_back(tmp_path):
-    began = time.monotonic()
+    await drill(tmp_path)
+
+
+@pytest.mark.long
+async def test_applications_keep_running_with_temporal_behind_nginx_and_tls(tmp_path):
+    await drill(tmp_path, is_behind_nginx=True)
+
+
+@pytest.mark.older
+@pytest.mark.parametrize("release", older_releases(), ids=str)
+async def test_applications_keep_running_while_they_leave_an_older_release(tmp_path, release):
+    await drill(tmp_path, release=release)
+
+
+@pytest.mark.older
+@pytest.mark.parametrize("release", older_releases(), ids=str)
+async def test_applications_run_on_an_older_release_alone(tmp_path, release):
+    """The control: if this fails too, the migration is not the cause."""
+
+    async def exercise(name, application):
+        for command in "open", "run", "watch":
+            await application.do(command)
+        await reset_loan(client, name, release)
+        for command in *["wait"] * 5, "release", "stop":
+            await application.do(command)
+        await repay_loan(client, name)
+        await check_queries(application, [])
+        await check_fees(client, name, application, 0)
+
+    async with AsyncExitStack() as stack:
+        temporal = stack.enter_context(older_server(release, DEFAULT_SETTINGS))
+        client = await temporal.connect(temporal.create_namespace("bank"))
+        applications = await start_applications(stack, tmp_path, temporal.address, client.namespace, release)
+        await asyncio.gather(*(exercise(*each) for each in applications.items()))
+
+
+async def drill(directory, *, release=None, is_behind_nginx=False):
+    """A namespace that comes from an older `release` moves back to a current Temporal."""
+    began, crashes = time.monotonic(), []
 
     def log(step):
         print(f"{time.monotonic() - began:5.1f} s: {step}")
@@ -72,49 +132,65 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
     def phase():
         return json.loads(cluster.migrate("status", namespace, "-o", "json"))["migrations"][0]["phase"]
 
+    def kill(n):
+        cluster.kill(n)
+        crashes.append(time.time())
+
+    def flags_for(temporal):
+        if not is_behind_nginx:
+            return [f"--temporal-address={temporal.address}"]
+        proxy = stack.enter_context(nginx(temporal, has_tls=True))
+        return [f"--temporal-address={proxy.address}", f"--temporal-tls-ca-path={proxy.ca}"]
+
     async with AsyncExitStack() as stack:
         servers = temporal_server(settings=DEFAULT_SETTINGS), Bristlecone(is_secured=False)
-        temporal, cluster = await asyncio.gather(*(asyncio.to_thread(stack.enter_context, it) for it in servers))
-        namespace = temporal.create_namespace("bank")
-        client = await temporal.connect(namespace)
-        balancer = await stack.enter_async_context(Balancer(temporal.address))
-        programs = {
-            "go": [Path(os.environ["BRISTLECONE_GO_PROGRAMS"]) / "migration"],
-            "python": [sys.executable, Path(__file__).with_name("application.py")],
-        }
-        applications = {
-            name: await stack.enter_async_context(application(tmp_path / name, *program, balancer.address, namespace))
-            for name, program in programs.items()
-        }
+        target, cluster = await asyncio.gather(*(asyncio.to_thread(stack.enter_context, it) for it in servers))
+        source = stack.enter_context(older_server(release, DEFAULT_SETTINGS)) if release else target
+        source_flags, target_flags = flags_for(source), flags_for(target)
+        namespace = source.create_namespace("bank")
+        client = await source.connect(namespace)
+        balancer = await stack.enter_async_context(Balancer(source.address))
+        applications = await start_applications(stack, directory, balancer.address, namespace, release)
         await everyone("open", "run")
-        await migrate("start", "--temporal-address", temporal.address, "--rate=1000", "--wait")
+        await asyncio.gather(*(reset_loan(client, name, release) for name in applications))
+        await migrate("start", *source_flags, "--rate=1000", "--wait")
 
         # Python's SDK would not retry a call that has waited in Temporal for ten seconds, so those are left to end.
         # The first two new connections go to nodes 2 and 3, which are killed.
         with balancer.draining(*(cluster.address(n) for n in NODES)):
             await everyone("wait")
+        crashes.append(time.time())
         await everyone("watch")
-        cluster.kill(2)
+        kill(2)
         await asyncio.gather(everyone("wait"), asyncio.to_thread(cluster.start_all))
 
+        debts = {name: await pending_debt(client, name) for name in applications}
         cutover_began = time.time_ns()
-        cutover = asyncio.create_task(migrate("cutover", "--quiet-for=0s", "--max-pause=8s", "--watch-for=1s"))
+        flags = "--quiet-for=0s", "--ignore-direct-workers", "--max-pause=8s", "--watch-for=1s"
+        cutover = asyncio.create_task(migrate("cutover", *flags))
         await until(lambda: cutover.done() or phase() != "copying", "the cutover to begin")
-        cluster.kill(3)
+        kill(3)
         await cutover
-        comparison = compare_histories(client, await cluster.connect(namespace), cutover_began)
+        here = await cluster.connect(namespace)
+        for name, before in debts.items():
+            after = await pending_debt(here, name)
+            assert after.expiration_time == before.expiration_time and after.attempt >= before.attempt > 1, name
+        comparison = compare_histories(client, here, cutover_began)
         moved, *_ = await asyncio.gather(comparison, everyone("release", "wait"), asyncio.to_thread(cluster.start_all))
+        await asyncio.gather(*(repay_loan(here, name) for name in applications))
         await until(lambda: phase() == "completed", "the migration to end")
         log(f"compared {len(moved)} runs")
 
         await everyone("leave")
-        await asyncio.to_thread(temporal.temporal, "operator", "namespace", "delete", "-n", namespace, "--yes")
-        await migrate("export", "--temporal-address", temporal.address, "--rate=1000")
+        if target is source:
+            await asyncio.to_thread(target.temporal, "operator", "namespace", "delete", "-n", namespace, "--yes")
+        await migrate("export", *target_flags, "--rate=1000")
         moved_back = time.time()
         await everyone("wait")
-        with balancer.draining(temporal.address):
+        with balancer.draining(target.address):
             await everyone("wait", "stop")
 
+        client = await target.connect(namespace)
         await asyncio.gather(*(check_fees(client, name, each, moved_back) for name, each in applications.items()))
         runs = [run async for run in client.list_workflows()]
         await asyncio.gather(*(replay(each, name, runs) for name, each in applications.items()))
@@ -122,6 +198,47 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
         for (workflow_id, run_id), before in moved.items():
             assert (await events_of(client, workflow_id, run_id))[: len(before)] == before, workflow_id
         log(f"replayed {len(runs)} runs")
+        for name, each in applications.items():
+            log(f"crashes lost {await check_queries(each, crashes)} queries of {name}")
+
+
+async def reset_loan(client, name, release):
+    """Resets a parent that waits for its child. The new run inherits the child if it can, or else starts another."""
+    calls, loan = Calls(client), f"{name}-loan"
+
+    async def tasks_once_it_waits():
+        events = await calls.events(loan)
+        assert any(it.HasField("child_workflow_execution_started_event_attributes") for it in events)
+        tasks = [it.event_id for it in events if it.HasField("workflow_task_completed_event_attributes")]
+        return tasks[-1] == len(events) and tasks
+
+    tasks = await until(tasks_once_it_waits, "the loan's child")
+    point = tasks[-1] if has(release, "resets with pending children") else tasks[0]
+    run = (await calls.describe(loan)).workflow_execution_info.execution
+    await calls.ResetWorkflowExecution(workflow_execution=run, workflow_task_finish_event_id=point, request_id=loan)
+    await until(tasks_once_it_waits, "the child of the loan's new run")
+
+
+async def repay_loan(client, name):
+    """Closes the child of the reset parent, and checks that the parent gets its result."""
+    [child] = (await Calls(client).describe(f"{name}-loan")).pending_children
+    for amount in 7, 0:
+        await client.get_workflow_handle(child.workflow_id).signal("credit", amount)
+    assert await asyncio.wait_for(client.get_workflow_handle(f"{name}-loan").result(), TIMEOUT) == 7
+
+
+async def pending_debt(client, name):
+    [activity] = (await Calls(client).describe(f"{name}-debt")).pending_activities
+    return activity
+
+
+async def check_queries(application, crashes):
+    """Checks that queries timed out only when connections broke, which can lose their tasks. Returns their number."""
+    timeouts = [[int(it) / 1000 for it in each.split("-")] for each in await application.do("timeouts")]
+    for began, ended in timeouts:
+        # A server takes a moment to notice that a poller is gone.
+        assert any(began - 1 < crash < ended for crash in crashes), f"a query timed out: {began}, {ended}, {crashes}"
+    return len(timeouts)
 
 
 async def compare_histories(source, here, cutover_began):
@@ -136,7 +253,8 @@ async def compare_histories(source, here, cutover_began):
             continue
         handles = (side.get_workflow_handle(run.id, run_id=run.run_id) for side in (source, here))
         theirs, ours = [it.events for it in await asyncio.gather(*(handle.fetch_history() for handle in handles))]
-        settled = [event for event in theirs if event.event_time.ToNanoseconds() < cutover_began]
+        # Times are not in order: a buffered event is older than the end of the task that it follows.
+        settled = list(takewhile(lambda event: event.event_time.ToNanoseconds() < cutover_began, theirs))
         assert list(ours[: len(settled)]) == settled, run.id
         if run.close_time and len(settled) == len(theirs):
             assert len(ours) == len(theirs), run.id

@@ -5,6 +5,7 @@ import json
 import time
 from datetime import datetime, timedelta
 
+import grpc
 import pytest
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import WorkerDeploymentVersionStatus as VersionStatus
@@ -25,7 +26,7 @@ from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSear
 from temporalio.service import RPCError
 from temporalio.worker import Replayer
 
-from calls import OPTIONAL_FEATURES, Calls, child, command, finish
+from calls import OPTIONAL_FEATURES, Calls, activity, child, command, finish
 from harness import NODES, WORKFLOW_OPTIONS, unique, until
 from harness.proxy import proxy
 from orders import (
@@ -44,7 +45,7 @@ from orders import (
     worker,
 )
 from servers import DEFAULT_SETTINGS, temporal_server
-from test_lifecycle import ran_every_second_once
+from test_lifecycle import PATIENT, ran_every_second_once
 from test_variety import has_event, parent_of, reset
 
 CUSTOMER = TypedSearchAttributes([SearchAttributePair(SearchAttributeKey.for_keyword("Customer"), "ada")])
@@ -101,11 +102,11 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
     for _ in range(12):
         await large.signal(Part.deliver, "x" * 450_000)
     await here.start_workflow(Nap.run, 0, id="delayed", task_queue=QUEUE, start_delay=timedelta(seconds=5))
-    activity = "-n", name, "--workflow-id=order", "--activity-id=pack"
+    pack = "-n", name, "--workflow-id=order", "--activity-id=pack"
     await here.get_async_activity_handle(task_token=await poll_slow_queue(here)).fail(RuntimeError("jammed"))
-    cluster.temporal("activity", "pause", *activity)
+    cluster.temporal("activity", "pause", *pack)
     options = "--start-to-close-timeout=2h", "--retry-maximum-attempts=5"
-    cluster.temporal("activity", "update-options", *activity, *options)
+    cluster.temporal("activity", "update-options", *pack, *options)
     routing = {"namespace": name, "deploymentName": "shop", "buildId": "v2", "allowNoPollers": True}
     cluster.rpc("SetWorkerDeploymentCurrentVersion", **routing)
     cluster.rpc("SetWorkerDeploymentRampingVersion", **routing | {"buildId": "v3", "percentage": 25})
@@ -114,6 +115,8 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
     await every_second(here, "tick")
     await every_second(here, "tock", jitter=timedelta(seconds=1))
     await every_second(here, "paused", paused=True, note="on hold")
+    for flag in "--cron=0 9 29 2 *", '--calendar={"month": "2", "dayOfMonth": "29"}':
+        cluster.temporal("schedule", "create", "-n", name, "-s", flag[2:6], flag, "-t", "unused", "--type=Report")
     by_hand = ScheduleActionStartWorkflow(Part.run, id="task", task_queue="nobody")
     await here.create_schedule("triggered", Schedule(by_hand, ScheduleSpec()))
     # The second one waits for the first.
@@ -123,7 +126,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
     before = {it.run_id: it.id async for it in here.list_workflows() if it.id[:4] not in ("tick", "tock", "task")}
 
     status = await export(cluster, name, temporal, "--temporal-namespace", new_name)
-    assert (status["phase"], status["schedules_copied"]) == ("exported", 4)
+    assert (status["phase"], status["schedules_copied"]) == ("exported", 6)
     with pytest.raises(RPCError):
         await order.signal(Order.note, "too late")
 
@@ -145,7 +148,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
     [pending] = (await order.describe()).raw_description.pending_activities
     assert (pending.paused, pending.activity_options.start_to_close_timeout.seconds) == (True, 7200)
     assert (pending.attempt, pending.activity_options.retry_policy.maximum_attempts) == (1, 4)
-    temporal.temporal("activity", "unpause", "-n", new_name, *activity[2:])
+    temporal.temporal("activity", "unpause", "-n", new_name, *pack[2:])
 
     monkeypatch.setattr(Invoice, "is_broken", False)
     async with worker(there), worker(there, SLOW_QUEUE):
@@ -193,7 +196,7 @@ async def test_namespaces_return_to_the_temporal_they_came_from_although_its_cac
             await resting_order(there, "order", search_attributes=CUSTOMER)
             await counted(there, "counter", [1, 2])
         await asyncio.to_thread(cluster.migrate, "start", name, "--temporal-address", temporal.address, "--wait")
-        await asyncio.to_thread(cluster.migrate, "cutover", name, "--quiet-for=0s", "--max-pause=30s", "--watch-for=1s")
+        await asyncio.to_thread(cluster.migrate, "cutover", name, *PATIENT, "--watch-for=1s")
         here = await cluster.connect(name)
         await here.get_workflow_handle("order").signal(Order.note, "here")
         await every_second(here, "paused", paused=True)
@@ -247,16 +250,20 @@ async def test_a_failed_export_leaves_the_namespace_here(cluster, temporal):
     assert 'activities are running, for example in "order"' in output and "keeps the closed runs" in output
     await order.signal(Order.note, "first")
 
-    # Temporal refuses this run only once the namespace is held, and other open runs may have been copied.
     cluster.temporal("operator", "search-attribute", "remove", "-n", name, "--name=Customer", "--yes")
-    temporal.temporal("operator", "search-attribute", "remove", "-n", name, "--name=Customer", "--yes")
     restart = "--drain-timeout=0s", "--restart-activities"
     output = await export(cluster, name, temporal, *restart, succeeds=False)
-    assert 'workflow "order"' in output and "create it again" in output and "copy has been deleted" in output
+    assert '"order"' in output and "create it again" in output and "keeps the closed runs" in output
+
+    # The closed runs are there, so this fails only once the namespace is held.
+    add_customer_attribute(cluster, name)
+    with proxy(temporal) as refusing:
+        refusing.rejected["ImportWorkflowExecution"] = grpc.StatusCode.INVALID_ARGUMENT
+        output = await export(cluster, name, refusing, *restart, succeeds=False)
+    assert 'workflow "order' in output and "copy has been deleted" in output
     temporal.temporal("operator", "namespace", "describe", "-n", name, succeeds=False)
     await order.signal(Order.note, "second")
 
-    add_customer_attribute(cluster, name)
     status = await export(cluster, name, temporal, *restart)
     assert any("attempt 1" in finding["message"] for finding in status["findings"])
     # The name is the same, so applications can stay at our address.
@@ -278,6 +285,87 @@ async def test_what_cannot_move_is_named_before_anything_waits(cluster, temporal
     cluster.rpc("StartActivityExecution", namespace=name, requestId="once", startToCloseTimeout="60s", **start)
     output = await export(cluster, name, temporal, succeeds=False)
     assert 'standalone activities or Nexus operations are open, for example in "lonely"' in output
+
+
+async def test_a_dry_run_gives_the_pause_and_all_blockers_and_changes_nothing(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    here, dry_run = Calls(await cluster.connect(name)), ("--temporal-address", temporal.address, "--dry-run")
+    await here.start("session")
+    assert "expected pause: for 1 open runs" in cluster.migrate("export", name, *dry_run)
+    creation = activity("host")
+    creation["schedule_activity_task_command_attributes"]["activity_type"] = {"name": "internalSessionCreationActivity"}
+    await here.complete("session", creation)
+    await here.PollActivityTaskQueue(task_queue={"name": "host"})
+    await here.start("nightly", cron_schedule="0 3 * * *")
+    predicted = cluster.migrate("export", name, *dry_run, succeeds=False)
+    temporal.temporal("operator", "namespace", "describe", "-n", name, succeeds=False)
+    for output in predicted, await export(cluster, name, temporal, succeeds=False):
+        assert 'run twice after an import, for example in "nightly"' in output and "sessions are open" in output
+
+
+async def test_a_worker_on_the_target_blocks_an_export(cluster, temporal, namespace):
+    name, there = cluster.create_namespace("orders"), Calls(await temporal.connect(namespace))
+    await Calls(await cluster.connect(name)).start("order")
+    poll = asyncio.create_task(there.poll("order"))
+    output = await export(cluster, name, temporal, "--temporal-namespace", namespace, succeeds=False)
+    assert "worker worker polls task queue order" in output and not poll.done()
+    poll.cancel()
+
+
+async def test_an_id_whose_latest_run_was_deleted_needs_consent(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    here = Calls(await cluster.connect(name))
+    for request_id in "first", "second":
+        await here.start("order", request_id=request_id)
+        await here.complete("order", finish())
+    await here.DeleteWorkflowExecution(workflow_execution={"workflow_id": "order"})
+    await here.listed(1)
+    output = await export(cluster, name, temporal, "--dry-run", succeeds=False)
+    assert 'workflow "order"' in output and "--allow-earlier-runs" in output
+    assert (await export(cluster, name, temporal, "--allow-earlier-runs"))["runs_copied"] == 1
+
+
+async def test_an_export_stops_before_an_activity_that_it_holds_back_times_out(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    here, restart = Calls(await cluster.connect(name)), ("--drain-timeout=25s", "--restart-activities")
+    for id in "long", "endless", "short":
+        await here.start(id)
+    await here.complete("long", activity("slow", schedule_to_start_timeout={"seconds": 30}))
+    await here.PollActivityTaskQueue(task_queue={"name": "slow"})
+    assert "restarted activities would reach" in await export(
+        cluster, name, temporal, *restart, "--dry-run", succeeds=False
+    )
+
+    await here.TerminateWorkflowExecution(workflow_execution={"workflow_id": "long"})
+    await here.complete("endless", activity("endless"))
+    await here.PollActivityTaskQueue(task_queue={"name": "endless"})
+    exporting = asyncio.create_task(export(cluster, name, temporal, *restart, succeeds=False))
+    await until(lambda: "export-draining" in cluster.migrate("status", name), "the drain")
+    await here.complete("short", activity("quick", schedule_to_start_timeout={"seconds": 10}))
+    assert (await here.PollActivityTaskQueue(task_queue={"name": "quick"})).activity_id == "quick"
+    assert 'held back, for example in "short"' in await exporting
+
+
+async def test_an_export_waits_for_a_local_activity_without_pausing_clients(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    here, renewal = (
+        Calls(await cluster.connect(name)),
+        {"force_create_new_workflow_task": True, "return_new_workflow_task": True},
+    )
+    for id in "busy", "other", "failing":
+        await here.start(id)
+    # SDKs report only the first failure of a task, and let its retries time out.
+    await here.RespondWorkflowTaskFailed(task_token=(await here.poll("failing")).task_token)
+    await here.poll("failing")
+    task = (await here.respond(await here.poll("busy"), **renewal)).workflow_task
+    exporting = asyncio.create_task(export(cluster, name, temporal))
+    await until(lambda: 'running, for example in "busy"' in cluster.migrate("status", name), "the wait")
+    for number in range(3):
+        task = (await here.respond(task, **renewal)).workflow_task
+        assert "export-copying" in cluster.migrate("status", name)
+        await here.signal("other", str(number))
+    await here.respond(task)
+    assert (await exporting)["phase"] == "exported"
 
 
 async def test_paused_workflows_and_children_from_before_a_reset_must_be_dealt_with_first(cluster, temporal):
@@ -369,7 +457,7 @@ async def test_schedules_and_restores_wait_for_an_export(cluster, temporal, tmp_
     def migration():
         return cluster.rpc("ListMigrations", namespace=name).get("migrations", [{}])[0].get("migration", {})
 
-    exporting = asyncio.create_task(export(cluster, name, temporal, "--max-pause=2m", succeeds=False))
+    exporting = asyncio.create_task(export(cluster, name, temporal, "--max-pause=1h", succeeds=False))
     await until(lambda: migration().get("phase") == "PHASE_EXPORT_QUIESCING", "the pause")
     restore = "workflow", "restore", "-n", name, "--workflow-id=other", "--from-history", tmp_path / "busy.json"
     assert "is being migrated" in cluster.cli(*restore, succeeds=False)
@@ -420,8 +508,8 @@ async def test_an_export_survives_a_restart_of_all_nodes_in_each_long_phase(clus
     busy = await here.start_workflow(Part.run, id="busy", task_queue="busy", task_timeout=timedelta(minutes=2))
     poll = api.PollWorkflowTaskQueueRequest(namespace=name, task_queue=TaskQueue(name="busy"))
     await here.workflow_service.poll_workflow_task_queue(poll)
-    output = await export(cluster, name, temporal, "--max-pause=2s", succeeds=False)
-    assert '--max-pause has passed, and workflow tasks are running, for example in "busy"' in output
+    output = await export(cluster, name, temporal, "--drain-timeout=5s", succeeds=False)
+    assert '--drain-timeout has passed, and workflow tasks are running, for example in "busy"' in output
     await busy.terminate()
 
     def phase():

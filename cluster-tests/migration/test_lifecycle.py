@@ -29,7 +29,8 @@ from harness import TIMEOUT, WORKFLOW_OPTIONS, unique, until
 from harness.proxy import proxy
 
 QUEUE = "lifecycle"
-PATIENT = "--max-pause=60s", "--quiet-for=0s"
+# The tests poll Temporal directly to fill a namespace.
+PATIENT = "--max-pause=60s", "--quiet-for=0s", "--ignore-direct-workers"
 
 
 @workflow.defn
@@ -255,7 +256,7 @@ async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster,
     await source.create_schedule("jittery", every_second("jittery", ScheduleState()))
     await migrate.start(rate=1000)
     await migrate.until(lambda status: "schedule wordy" in [it["subject"] for it in status["findings"]], "the finding")
-    assert "Shorten them" in await migrate("cutover", *PATIENT, succeeds=False)
+    assert "shorten them" in await migrate("cutover", *PATIENT, succeeds=False)
     assert "schedule wordy" in cluster.cli("cluster", "status")
     await until(lambda: f'migration_blocked{{namespace="{namespace}"}} 1' in metrics(cluster), "the gauge")
 
@@ -320,9 +321,11 @@ async def test_a_copy_that_differs_is_reported_and_made_again(cluster, temporal,
     with proxy(temporal) as damaging:
         damaging.rewrite["GetWorkflowExecutionRawHistory"] = lambda it: it.replace(b"original", b"tampered")
         await migrate.start("--wait", via=damaging)
-        damaging.rewrite.clear()
         output = await migrate("verify", succeeds=False)
         assert "1 different" in output and "workflow order: event 3" in output
+        damaging.rewrite.clear()
+        # The run may have been copied again while the damage lasted.
+        await until(lambda: cluster.migrate("verify", namespace), "the repair")
         assert (await migrate("verify"))["verification"]["runs_equal"] == 1
         await migrate("abort", "--yes")
 

@@ -25,7 +25,7 @@ from servers import Balancer
 
 HOUR = timedelta(hours=1)
 LONG = {"timeout": timedelta(seconds=TIMEOUT)}
-CUTOVER = "--quiet-for=0s", "--max-pause=30s"
+CUTOVER = "--quiet-for=0s", "--max-pause=30s", "--ignore-direct-workers"
 
 
 @workflow.defn

@@ -19,7 +19,7 @@ from temporalio.api.workflowservice.v1 import (
 from temporalio.client import Schedule, ScheduleActionStartWorkflow, ScheduleSpec, WorkflowFailureError
 from temporalio.service import RPCError
 
-from calls import Calls, child, fail, finish, nested
+from calls import Calls, activity, child, fail, finish, nested
 from harness import PROGRAM, TIMEOUT, until
 from orders import (
     QUEUE,
@@ -139,9 +139,12 @@ async def test_a_backup_brings_back_workflows_and_then_their_namespace(cluster):
     assert "does not have it" in output
 
     other = await client.start_workflow(Part.run, id="order", task_queue=QUEUE)
-    assert "another open run" in refusal(cluster, name, *point, "-w", "order")
+    assert "another open run" in refusal(cluster, name, *point, "-w", "order", LONELY)
     await other.terminate()
-    assert restore(cluster, name, *point, "-w", "order") == (1, 0)
+    assert '["order-late"], which have been terminated' in refusal(
+        cluster, name, *point, "-w", "order", "-w", "order-late"
+    )
+    assert restore(cluster, name, *point, "-w", "order", LONELY) == (1, 0)
     async with worker(client):
         # Its deletion has terminated its child, and it learns so.
         await client.get_workflow_handle("order").signal(Order.ship)
@@ -305,3 +308,26 @@ async def test_restored_runs_count_towards_workflow_limits(cluster, temporal, na
     assert await is_waiting(ours.client.get_workflow_handle("new"))
     await ours.complete("begun", finish())
     await ours.complete("new", finish())
+
+
+async def test_old_files_are_read_and_the_latest_run_becomes_current(cluster, temporal, namespace, tmp_path):
+    theirs, files = Calls(await temporal.connect(namespace)), [tmp_path / "failed", tmp_path / "completed"]
+    stamps = {"workerVersioningId": {"workerBuildId": "b"}}, {"workerVersion": {"buildId": "b", "bundle_id": "c"}}
+    for file, stamp, close in zip(files, stamps, [fail(), finish()], strict=True):
+        await theirs.start("pay", request_id=file.name)
+        await theirs.complete("pay", activity("charge"), close)
+        events = json.loads(temporal.temporal("workflow", "show", "-n", namespace, "-w", "pay", "-o", "json"))["events"]
+        events[3]["workflowTaskCompletedEventAttributes"] = {"scheduledEventId": 2} | stamp
+        events[4]["activityTaskScheduledEventAttributes"] |= {"namespace": "shop", "useCompatibleVersion": True}
+        file.write_text(json.dumps({"events": events}))
+
+    for order in files, files[::-1]:
+        name = cluster.create_namespace("orders")
+        for file in order:
+            assert restore(cluster, name, "--from-history", file) == (1, 0)
+        ours = Calls(await cluster.connect(name))
+        *_, completed, scheduled, closed = await ours.events("pay")
+        assert closed.HasField("workflow_execution_completed_event_attributes")
+        assert completed.workflow_task_completed_event_attributes.worker_version.build_id == "b"
+        assert scheduled.activity_task_scheduled_event_attributes.use_workflow_build_id
+        await delete(cluster, ours.client, "pay")

@@ -5,6 +5,7 @@ from datetime import datetime, timedelta
 from functools import partial
 
 import pytest
+from temporalio.api.workflowservice.v1 import DescribeScheduleResponse
 from temporalio.client import (
     Schedule,
     ScheduleActionStartWorkflow,
@@ -16,7 +17,9 @@ from temporalio.client import (
     ScheduleUpdate,
 )
 
+from calls import Calls
 from harness import until
+from harness.proxy import proxy
 from servers import temporal_server
 from test_export import export
 from test_lifecycle import PATIENT, Migration, worker
@@ -110,6 +113,54 @@ async def test_a_time_that_a_rollback_took_early_is_not_taken_again(cluster, tem
     assert await times_of(here, "delayed") == [due]
 
 
+async def test_a_long_cutover_loses_no_time_to_jitter_the_catchup_window_or_an_overlap(cluster, temporal, namespace):
+    source, migrate = await temporal.connect(namespace), Migration(cluster, temporal, namespace)
+    jittery = await create(source, "jittery", HOUR, "SKIP", jitter=HOUR)
+    # The pause below lasts for two of these times, and ends more than the window after the first.
+    await create(source, "brief", 8 * SECOND, "SKIP", lasts=SECOND / 1000, window=10 * SECOND)
+    with proxy(temporal) as slow:
+        await migrate.start(via=slow)
+        await migrate.until(lambda status: status["schedules_copied"] == 2, "the schedules")
+        planned = (await jittery.describe()).info.next_action_times
+        slow.rewrite["PatchSchedule"] = lambda response: time.sleep(18.5) or response
+        began = time.time()
+        await migrate("cutover", *PATIENT, "--watch-for=0s")
+    here = await cluster.connect(namespace)
+    assert planned[1] in (await here.get_schedule_handle("jittery").describe()).info.next_action_times
+    delayed = set(range(int(began) // 8 * 8 + 8, int(began) + 19, 8))
+
+    async def have_run():
+        times = await times_of(here, "brief")
+        assert delayed <= set(times) and len(times) == len(set(times)), times
+        return True
+
+    await until(have_run, "the delayed times")
+    await here.get_schedule_handle("brief").delete()
+
+
+async def test_an_update_that_spans_a_rollback_does_not_pause_its_schedule(cluster, temporal, namespace):
+    source, migrate = await temporal.connect(namespace), Migration(cluster, temporal, namespace)
+    original, seen = await create(source, "hourly", HOUR, "SKIP", jitter=SECOND, note="mine"), {}
+    before, new = (await original.describe()).schedule, Calls(await cluster.connect(namespace))
+
+    def remember(response):
+        schedule = DescribeScheduleResponse.FromString(response).schedule
+        seen[schedule.state.notes] = schedule
+        return response
+
+    with proxy(temporal) as watching:
+        watching.rewrite["DescribeSchedule"] = remember
+        await migrate.start(via=watching)
+        await migrate.until(lambda status: status["schedules_copied"] == 1, "the schedule")
+        await roll_back(migrate)
+        assert len(seen) > 2 and (await migrate("status"))["findings"] == []
+        for schedule in list(seen.values()):
+            await new.UpdateSchedule(schedule_id="hourly", schedule=schedule)
+            after = (await original.describe()).schedule
+            assert (after.state, after.spec) == (before.state, before.spec)
+        await migrate("abort", "--yes")
+
+
 @pytest.mark.long
 async def test_an_update_that_spans_the_cutover_does_not_pause_its_schedule(cluster, temporal, namespace):
     source, migrate = await temporal.connect(namespace), Migration(cluster, temporal, namespace)
@@ -151,5 +202,5 @@ async def test_chasm_schedules_with_jitter_survive_a_rollback_and_are_refused_by
         await migrate("cutover", *PATIENT, "--watch-for=1s")
         await migrate.until(lambda status: status["phase"] == "completed", "the end of the watch")
         output = await export(cluster, namespace, temporal, "--temporal-namespace=back", succeeds=False)
-        assert "would skip its next time" in output
+        assert "would skip its next time" in output and "keeps the closed runs" in output
         await (await cluster.connect(namespace)).get_schedule_handle("often").delete()

@@ -5,6 +5,7 @@ import json
 import subprocess
 from datetime import UTC, datetime, timedelta
 
+import grpc
 import pytest
 from temporalio.api.operatorservice.v1 import ListSearchAttributesResponse
 from temporalio.api.workflowservice import v1 as api
@@ -14,13 +15,18 @@ from calls import FAILURE, HOUR, Calls, activity, attributes, child, fail, finis
 from harness import PROGRAM, TIMEOUT, unique, until
 from harness.proxy import proxy
 
+CUTOVER = "--watch-for=1s", "--max-pause=60s", "--ignore-direct-workers"
+
 
 def plan(namespace, address, *flags, code=0):
-    """Runs `migrate plan`, and returns its JSON, or its error if `code` is 1."""
+    """Runs `migrate plan`, and returns its JSON, or its error if `code` is 1. Leaves out the tests' own polls."""
     command = [PROGRAM, "migrate", "plan", "-n", namespace, "--temporal-address", address, "-o", "json", *flags]
     result = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=TIMEOUT)
     assert result.returncode == code, result.stdout + result.stderr
-    return json.loads(result.stderr.splitlines()[-1])["error"] if code == 1 else json.loads(result.stdout)
+    if code == 1:
+        return json.loads(result.stderr.splitlines()[-1])["error"]
+    report = json.loads(result.stdout)
+    return report | {"findings": [it for it in report["findings"] if it["subject"] != "worker worker"]}
 
 
 @pytest.fixture(scope="module")
@@ -56,8 +62,8 @@ async def test_a_plan_counts_what_would_move_and_only_reads(temporal, filled):
     assert report["closed_runs"]["history_bytes"] > 180_000 > report["open_runs"]["history_bytes"] > 0
     counts = "pending_activities busy_runs schedules worker_deployments task_queue_settings search_attributes".split()
     assert {name: report[name] for name in counts} == dict.fromkeys(counts, 1)
-    assert (report["histories_read"], report["findings"], report["way_back"]["is_open"]) == (2, [], True)
-    assert report["pause_seconds"] > 0
+    assert (report["histories_read"], report["findings"], report["export"]["blocker"]) == (2, [], None)
+    assert report["pause_seconds"] > 0 < report["export"]["pause_seconds_min"] < report["export"]["pause_seconds_max"]
     assert all(name.startswith(("Describe", "Get", "List", "Count")) for name in source.calls), source.calls
 
 
@@ -81,7 +87,7 @@ async def test_a_closed_admin_service_needs_consent_to_the_public_api(temporal, 
         report = plan(filled, source.address, "--public-api")
 
     assert [(it["kind"], it["is_blocking"]) for it in report["findings"]] == [("public-api", False)]
-    assert (report["pending_activities"], report["histories_read"], report["way_back"]["is_open"]) == (1, 2, False)
+    assert (report["pending_activities"], report["histories_read"]) == (1, 2) and report["export"]["blocker"]
 
 
 async def test_history_pages_shrink_to_fit_a_proxy(temporal, filled):
@@ -185,11 +191,19 @@ def test_settings_that_cannot_move_are_named(temporal, shop):
     assert {it["kind"]: it["is_blocking"] for it in findings} == expected
 
 
-def test_an_untested_release_and_a_missing_namespace_are_refused(temporal, shop):
+async def test_an_untested_release_is_surveyed_but_not_moved(temporal, cluster, filled):
     assert "no such namespace" in plan("missing", temporal.address, code=1)
     with proxy(temporal) as source:
         source.rewrite["GetSystemInfo"] = merging(api.GetSystemInfoResponse(server_version="1.3.1"))
-        assert "Temporal 1.3.1: only releases" in plan(shop, source.address, code=1)
+        start = "start", filled, "--temporal-address", source.address
+        assert "Temporal 1.3.1: only releases" in cluster.migrate(*start, succeeds=False)
+        # A basic visibility store rejects queries.
+        source.rejected["ListWorkflowExecutions"] = grpc.StatusCode.INVALID_ARGUMENT
+        report = plan(filled, source.address, code=2)
+
+    assert [it["kind"] for it in report["findings"]] == ["basic-visibility", "untested-version"]
+    assert [report[name]["count"] for name in ("open_runs", "closed_runs")] == [1, 1]
+    assert "1.31 or later" in report["export"]["blocker"]
 
 
 async def test_a_plan_names_what_only_temporal_can_continue(temporal, namespace):
@@ -258,7 +272,7 @@ async def test_the_state_that_histories_lack_moves(temporal, cluster, flags):
             await new.start("busy")
             task = await new.poll("busy")
             await new.signal("busy", "buffered")
-        cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s")
+        cluster.migrate("cutover", namespace, *CUTOVER)
         assert "GetWorkflowExecutionHistoryReverse" in source.calls
 
     for id in "order", "long":
@@ -304,9 +318,19 @@ async def test_a_cutover_waits_until_a_parent_has_seen_its_child_close(temporal,
         cluster.migrate("start", namespace, "--temporal-address", source.address, "--wait", "--rate=5000")
         new = Calls(await cluster.connect(namespace))
         await new.RespondWorkflowTaskCompleted(task_token=task.task_token, commands=[finish()], identity="worker")
-        assert "has not seen it close" in cluster.migrate("cutover", namespace, "--max-pause=2s", succeeds=False)
+        await old.listed(1, "ExecutionStatus = 'Completed'")
+        report, output = await asyncio.gather(
+            asyncio.to_thread(plan, namespace, source.address, code=2),
+            asyncio.to_thread(cluster.migrate, "cutover", namespace, *CUTOVER, succeeds=False),
+        )
+        assert [it["kind"] for it in report["findings"]] == ["stalled"]
+        assert "workflow child: for over 15s, its parent parent has not seen it close" in output
+        assert (
+            "attempts"
+            not in cluster.rpc("ListMigrations", namespace=namespace)["migrations"][0]["migration"]["cutover"]
+        )
         source.frozen.clear()
-        cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s")
+        cluster.migrate("cutover", namespace, *CUTOVER)
 
     assert (await new.events("parent"))[-1].HasField("child_workflow_execution_completed_event_attributes")
 
@@ -328,7 +352,7 @@ async def test_a_failure_during_the_cutover_pauses_its_schedule(temporal, cluste
 
         # That is the cutover's first reading of the schedule's last result.
         source.rewrite["GetWorkflowExecutionHistory"] = fail_once_paused
-        await asyncio.to_thread(cluster.migrate, "cutover", namespace, "--watch-for=1s", "--max-pause=60s")
+        await asyncio.to_thread(cluster.migrate, "cutover", namespace, *CUTOVER)
 
     state = (await new.DescribeSchedule(schedule_id="report")).schedule.state
     assert state.paused and state.notes.endswith(FAILURE["message"])
@@ -345,7 +369,7 @@ async def test_a_deletion_that_temporal_has_not_finished_takes_effect(temporal, 
         new = Calls(await cluster.connect(namespace))
         source.ignored.add("DeleteWorkflowExecution")
         await new.DeleteWorkflowExecution(workflow_execution={"workflow_id": "order"})
-        cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s")
+        cluster.migrate("cutover", namespace, *CUTOVER)
 
     assert (await new.client.count_workflows()).count == 0
 
@@ -358,7 +382,7 @@ async def test_a_backfill_that_is_starting_workflows_prevents_a_cutover(temporal
     await schedule.backfill(ScheduleBackfill(*[datetime(it, 1, 1, tzinfo=UTC) for it in (1990, 2020)]))
     await old.poll("report")
 
-    assert "a backfill is starting" in cluster.migrate("cutover", namespace, "--max-pause=60s", succeeds=False)
+    assert "a backfill is starting" in cluster.migrate("cutover", namespace, *CUTOVER, succeeds=False)
     await schedule.delete()
 
 
@@ -366,12 +390,12 @@ async def test_a_backfill_that_is_starting_workflows_prevents_a_cutover(temporal
 async def test_the_settings_of_many_task_queues_move(temporal, cluster, namespace):
     old, queues = Calls(await temporal.connect(namespace)), [f"queue-{n:03}" for n in range(300)]
     await old.start("order")
-    await old.complete("order", *map(activity, queues), finish())
+    await old.complete("order", *map(activity, queues))
     await old.limit(queues[-1], 5)
-    await old.listed(1, "ExecutionStatus = 'Completed'")
+    await old.listed(1)
 
     cluster.migrate("start", namespace, "--temporal-address", temporal.address, "--wait", "--rate=5000")
-    cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s")
+    cluster.migrate("cutover", namespace, *CUTOVER)
 
     new = Calls(await cluster.connect(namespace))
     queue = await new.DescribeTaskQueue(task_queue={"name": queues[-1]}, task_queue_type=2, report_config=True)

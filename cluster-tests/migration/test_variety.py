@@ -573,7 +573,8 @@ async def test_every_kind_of_run_moves_and_continues_as_it_would_have(temporal, 
     continuations += await run_all(CASES, new if is_followed else old)
     if not is_followed:
         cluster.migrate(*start)
-    cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s")
+    cluster.migrate("verify", namespace)
+    cluster.migrate("cutover", namespace, "--watch-for=1s", "--max-pause=60s", "--ignore-direct-workers", "--no-lock")
 
     runs = await runs_of(old)
     assert await runs_of(new) == runs

@@ -9,7 +9,7 @@ from harness import TIMEOUT, eventually, unique
 from harness.proxy import proxy
 from server import NO_PROXY, Api, Client, Namespace
 
-LONG, INSTANT = {"seconds": 300}, {"nanos": 1_000_000}
+DAY, LONG, INSTANT = {"seconds": 86_400}, {"seconds": 300}, {"nanos": 1_000_000}
 
 
 class Move:
@@ -44,7 +44,7 @@ class Move:
         return self
 
     def begin_cutover(self, watch=LONG):
-        self.here.CutOverMigration(pause_max={"seconds": 60}, quiet={}, watch=watch)
+        self.here.CutOverMigration(pause_max={"seconds": 60}, quiet={}, watch=watch, ignore_direct_workers=True)
 
     def cut_over(self):
         self.begin_cutover()
@@ -52,7 +52,8 @@ class Move:
         self.here.is_temporals = False
 
     def export(self, drain_timeout=INSTANT):
-        options = {"drain_timeout": drain_timeout, "pause_max": LONG, "restarts_activities": True}
+        options = {"drain_timeout": drain_timeout, "pause_max": DAY, "restarts_activities": True}
+        options["allows_earlier_runs"] = True
         self.here.ExportNamespace(target=self.endpoint, options=options)
 
     def abort(self):

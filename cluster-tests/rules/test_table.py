@@ -99,6 +99,10 @@ def test_state(server, temporal, stack, state):
 def run_column(scene, column, condition, phase=None):
     selected = [way for way in TABLE if re.search(os.environ.get("BRISTLECONE_WAYS", ""), way)]
     checks = [Check(scene, way, column) for way in selected if TABLE[way][column] not in MARKS]
+    # The one difference from the column that this phase shares: the cutover has paused the schedules.
+    for check in checks:
+        if phase == "PHASE_PREPARING" and check.way.startswith(("UpdateSchedule", "PatchSchedule")):
+            check.expected = "wait"
     failures = {}
 
     def each(step):

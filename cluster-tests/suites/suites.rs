@@ -137,14 +137,14 @@ mod differential {
 mod migration {
     use super::*;
 
-    #[tier(ci, in_memory, slow, needs(chromium, go_sdk, python_packages, temporal_cli))]
+    #[tier(ci, in_memory, slow, needs(chromium, go_sdk, nginx, python_packages, temporal_cli))]
     fn ci() {
         run(&mut pytest("migration", "migration", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(chromium, go_sdk, python_packages, temporal_cli))]
+    #[tier(long, in_memory, slow, no_rotation, needs(chromium, go_sdk, nginx, python_packages, temporal_cli))]
     fn long() {
-        run(&mut pytest("migration", "migration", "long"));
+        run(pytest("migration", "migration", "long").args(["-m", "not older"]));
     }
 
     #[tier(
@@ -152,10 +152,15 @@ mod migration {
         in_memory,
         slow,
         no_rotation,
-        needs(chromium, go_sdk, newer_temporal, postgres, python_packages, temporal_cli)
+        needs(chromium, go_sdk, newer_temporal, nginx, postgres, python_packages, temporal_cli)
     )]
     fn newer_temporal() {
-        run(with_newer_temporal(&mut pytest("migration", "migration", "ci,long")));
+        run(with_newer_temporal(pytest("migration", "migration", "ci,long").args(["-m", "not older"])));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(go_sdk, older_temporal, python_packages, temporal_cli))]
+    fn older_temporal() {
+        run(pytest("migration", "migration", "long").args(["-m", "older"]));
     }
 }
 

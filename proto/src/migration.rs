@@ -93,6 +93,11 @@ impl Migration {
         self.endpoint = Some(TemporalEndpoint { address, ..TemporalEndpoint::default() });
     }
 
+    /// Returns whether the latest cutover serves the copy as it is, because Temporal is lost.
+    pub fn is_without_temporal(&self) -> bool {
+        self.cutover.as_ref().is_some_and(|cutover| cutover.is_without_temporal && cutover.failure.is_empty())
+    }
+
     /// Returns the address of Temporal.
     pub fn address(&self) -> &str {
         self.endpoint.as_ref().map_or("", |endpoint| &endpoint.address)

@@ -205,7 +205,7 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::Import(input) => import::import(draft, input),
         Kind::InspectImport(input) => import::inspect(draft, &input.run_id),
         Kind::AddDirtyMarker(input) => import::dirty_marker::add(draft, input),
-        Kind::ClearDirtyMarker(input) => import::dirty_marker::clear(draft, input.counter),
+        Kind::ClearDirtyMarker(input) => import::dirty_marker::clear(draft, input),
         // Namespace deletion sends these two to entities of every kind.
         Kind::Delete(input) => delete::delete(draft, input),
         Kind::PurgeEntity(_) => delete::purge_entity(draft),

@@ -212,15 +212,16 @@ fn lacks_first_task(run: &Run) -> bool {
 fn becomes_current(draft: &Draft<'_>, run: &Run, state: &RunState, is_copy: bool) -> Result<bool, Rejection> {
     let is_latest = run.is_running() || state.is_current;
     let other = draft.record().filter(|it| !it.current_run_id.is_empty() && it.current_run_id != run.id);
-    let Some(other) = other.filter(|_| is_latest) else { return Ok(is_latest) };
+    // A restored run may be later than all that exist here, even if it was not the latest at its source.
+    let Some(other) = other.filter(|_| is_latest || !is_copy) else { return Ok(is_latest) };
     let (other_id, is_other_open) = (&other.current_run_id, draft.entity().current().is_some_and(Run::is_running));
     match (is_other_open, is_copy) {
         (true, true) => Err(outdated(format!("run {other_id} is still open here, and must be copied first"))),
         (true, false) if run.is_running() => {
             Err(reply::plain(code::ALREADY_EXISTS, format!("the workflow has another open run, {other_id}")))
         }
-        (false, true) => Ok(run.is_running() || run.start_time >= other.current_start_time.as_ref().map_or(0, nanos)),
-        (_, false) => Ok(run.is_running()),
+        (true, false) => Ok(false),
+        (false, _) => Ok(run.is_running() || run.start_time >= other.current_start_time.as_ref().map_or(0, nanos)),
     }
 }
 

@@ -67,6 +67,7 @@ pub use describe::{
     refresh_listed_times,
 };
 pub(crate) use describe::{describe, visibility_record_charged};
+pub use import::MOVE_DELAY_MAX;
 pub(crate) use import::import;
 pub use limits::ScheduleLimits;
 pub use overlap::automatic_starts_max;

@@ -7,7 +7,7 @@
 //!
 //! | Phase | The job | After a crash |
 //! | --- | --- | --- |
-//! | `ExportCopying` | copies settings and closed runs | continues at the reported position |
+//! | `ExportCopying` | copies settings and closed runs, and checks the rest | continues at the reported position |
 //! | `ExportDraining` | waits for running activities | keeps waiting |
 //! | `ExportQuiescing` | waits for workflow tasks and messages | keeps waiting |
 //! | `ExportHeld` | checks again after a fence, and copies the rest | starts over, unless the copy is complete |
@@ -17,13 +17,14 @@
 //! export never deletes a copy that a later one has handed over.
 
 mod blockers;
+mod dry_run;
 mod runs;
 mod schedules;
 mod settings;
 mod target;
 pub mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +43,7 @@ use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus::Running;
 use bristlecone_query::{Check, Filter, Value};
 use bristlecone_storage::planted;
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, try_join};
 use parking_lot::Mutex;
@@ -49,9 +51,12 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
+pub use self::blockers::ExpectedPause;
+use self::blockers::Lasting;
+pub use self::dry_run::dry_run;
 use self::target::{Stage, Target};
 pub use self::target::{check_access, prepare};
-use crate::job::{Context, RETRY};
+use crate::job::{Context, POLL_NANOS_MAX, RETRY};
 use crate::rename::Rename;
 use crate::temporal::Client;
 use crate::throttled::{Caller, Throttled};
@@ -61,10 +66,17 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Copying while live ends with the first round that has at most this many runs.
 const CAUGHT_UP_RUNS: usize = 100;
-/// A run takes four calls, and by default a frontend of Temporal accepts 2,400 a second.
-const RUN_TIME_MIN: Duration = Duration::from_micros(4_000_000 / 2_400);
+/// One workflow task or message may keep clients waiting for this part of the pause, and at least for that time. With
+/// the default pause, their calls then do not time out.
+const QUIESCE_PARTS: u32 = 15;
+const QUIESCE_TIME_MIN: Duration = Duration::from_secs(4);
+/// How often clients are released for that. If such tasks keep coming, the pause then waits for them.
+const RELEASES_MAX: u32 = 2;
 /// The longest time for which open runs are copied before their total copy time is estimated.
 const SPEED_SAMPLE_TIME_MAX: Duration = Duration::from_secs(5);
+/// How many open runs, and how many of their task queues, are checked for workers in Temporal.
+const QUEUE_SAMPLE_RUNS: u32 = 1_000;
+const QUEUES_CHECKED_MAX: usize = 100;
 /// How long the deletion of a failed copy is retried.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -104,6 +116,14 @@ struct State {
     copied_settings: Option<Namespace>,
     /// The earliest time at which a copied run with open relatives times out, and its workflow id.
     family_timeout: Option<(i64, String)>,
+    /// The count of runs and the notes before the first open run was copied. Each attempt at those starts from them.
+    before_open_runs: Option<(u64, BTreeMap<String, Note>)>,
+    /// The workflow tasks and messages that the pause is waiting for.
+    lasting: Lasting,
+    /// How often the pause was ended because of those.
+    releases: u32,
+    /// How long the pause takes at least.
+    shortest_pause: Duration,
 }
 
 /// Exports namespaces, one at a time, until the node stops.
@@ -238,6 +258,31 @@ impl Context {
         Ok(())
     }
 
+    /// Returns the number of open runs in a namespace, and the pause that its export needs.
+    async fn expected_pause(&self, id: &str) -> Result<(u64, ExpectedPause)> {
+        let (count, view) =
+            (self.visibility.count(id, &open_runs(), deadline()).await?.count.unsigned_abs(), self.meta.view());
+        let queues = view.queue_configs().keys().filter(|(namespace_id, _, _)| namespace_id == id).count();
+        Ok((count, ExpectedPause::of(count, queues + view.deployments(id).map_or(0, |it| it.iter().count()))))
+    }
+
+    /// Fails if a worker polls the namespace in Temporal. It would run tasks before the export has committed. Only the
+    /// task queues of the latest open runs are checked.
+    async fn check_no_workers(&self, id: &str, target: &Target) -> Result<()> {
+        let runs = self.visibility.list(id, &open_runs(), QUEUE_SAMPLE_RUNS, Bytes::new(), deadline()).await?.rows;
+        let queues: BTreeSet<String> = runs.into_iter().filter_map(|row| Some(row.visibility?.task_queue)).collect();
+        let since = self.clock.wall().saturating_sub(POLL_NANOS_MAX);
+        for queue in queues.into_iter().take(QUEUES_CHECKED_MAX) {
+            if let Some(identity) = target.poller(&queue, since).await? {
+                return Err(Error::Permanent(format!(
+                    "worker {identity} polls task queue {queue} in Temporal, and would run tasks twice; stop it, and \
+                     wait 70s"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     fn finding(&self, kind: finding::Kind, subject: String, message: String) -> Finding {
         Finding { kind: kind.into(), subject, message, time: Some(timestamp(self.clock.wall())) }
     }
@@ -255,6 +300,7 @@ impl Export<'_> {
                 return Ok(());
             }
             let step = if phase == Phase::ExportCopying {
+                pause_end = None;
                 self.copy_while_live(options).await
             } else if phase == Phase::ExportDraining {
                 self.drain(self.end_of(&migration, options.drain_timeout), options).await
@@ -290,6 +336,7 @@ impl Export<'_> {
         let all = Filter::all_of(Vec::new());
         self.copy_settings().await?;
         self.retry(|| self.check_system_worker()).await?;
+        self.retry(|| self.check_jitter()).await?;
         loop {
             self.copy_settings().await?;
             let total = self.ctx.visibility.count(self.id, &all, deadline()).await?.count;
@@ -299,15 +346,43 @@ impl Export<'_> {
             }
         }
         self.state.lock().progress.is_first_pass_done = true;
-        self.check_feasible(options).await?;
+        self.await_lasting_work(options).await?;
+        self.ctx.check_no_workers(self.id, &self.target).await?;
+        let (found, now) = (self.check_feasible(options).await?, self.ctx.clock.wall());
+        let shortest_pause = self.state.lock().shortest_pause;
+        blockers::check_deadlines(&found, options, now, drain_timeout(options), shortest_pause)?;
         Ok(Phase::ExportDraining)
     }
 
     /// Fails now if the export is certain to fail later, so that applications are not paused in vain.
-    async fn check_feasible(&self, options: Options) -> Result<()> {
+    async fn check_feasible(&self, options: Options) -> Result<Vec<blockers::Blocker>> {
         // This comes first, because the search for blockers reads every open run in one call.
-        self.check_speed(RUN_TIME_MIN, options).await?;
-        blockers::check_permanent(&self.blockers().await?)
+        let (count, pause) = self.ctx.expected_pause(self.id).await?;
+        blockers::check_copy_time(count, pause.shortest, pause_max(options))?;
+        self.state.lock().shortest_pause = pause.shortest;
+        let found = self.blockers().await?;
+        blockers::check_permanent(&found).map(|()| found)
+    }
+
+    /// Waits for the activities, workflow tasks and messages that exist now, so that nothing is held back for a long
+    /// one. A worker renews a task for as long as a local activity takes. This is needless if the operator lets the
+    /// pause wait for them at least as long.
+    async fn await_lasting_work(&self, options: Options) -> Result<()> {
+        if drain_timeout(options) <= quiesce_time(options) {
+            return Ok(());
+        }
+        let (began, mut lasting) = (Instant::now(), Lasting::default());
+        lasting.update(&self.blockers().await?, options, began);
+        while let Some(reason) = lasting.describe_since(began) {
+            if began.elapsed() >= drain_timeout(options) {
+                return Err(Error::Permanent(format!("--drain-timeout has passed, and {reason}")));
+            }
+            self.state.lock().blockers = Some(reason);
+            sleep(DRAIN_CHECK_INTERVAL).await;
+            lasting.update(&self.blockers().await?, options, Instant::now());
+        }
+        self.state.lock().blockers = None;
+        Ok(())
     }
 
     /// Fails soon after the copying of open runs has begun, if it is too slow. Otherwise it never completes.
@@ -323,19 +398,46 @@ impl Export<'_> {
 
     /// Fails if the open runs cannot be copied within the pause, when each takes `run_time`.
     async fn check_speed(&self, run_time: Duration, options: Options) -> Result<()> {
-        let open = Filter::all_of(Vec::new()).and("ExecutionStatus", Check::Equal(Value::Status(Running)));
-        let count = self.ctx.visibility.count(self.id, &open, deadline()).await?.count;
-        blockers::check_copy_time(count, run_time, pause_max(options))
+        let (count, _) = self.ctx.expected_pause(self.id).await?;
+        let shortest = run_time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        blockers::check_copy_time(count, shortest, pause_max(options))
     }
 
+    /// Waits for running activities. Closed runs are copied meanwhile, but a slow Temporal does not prolong the drain.
     async fn drain(&self, end: Instant, options: Options) -> Result<Phase> {
-        self.copy_settings().await?;
-        self.copy_closed_runs(0).await?;
-        let found = self.blockers().await?;
-        let blockers = blockers::of_drain(&found, options, end.saturating_duration_since(Instant::now()))?;
-        let next = if blockers.is_some() { Phase::ExportDraining } else { Phase::ExportQuiescing };
-        self.state.lock().blockers = blockers;
-        Ok(next)
+        let keep_copying = async {
+            loop {
+                self.retry(|| self.copy_settings()).await?;
+                self.retry(|| self.copy_closed_runs(0)).await?;
+                sleep(DRAIN_CHECK_INTERVAL).await;
+            }
+        };
+        let drained = async {
+            loop {
+                let (found, left) = (self.blockers().await?, end.saturating_duration_since(Instant::now()));
+                let shortest_pause = self.state.lock().shortest_pause;
+                blockers::check_deadlines(&found, options, self.ctx.clock.wall(), left, shortest_pause)?;
+                let blockers = blockers::of_drain(&found, options, left)?;
+                self.state.lock().blockers.clone_from(&blockers);
+                if blockers.is_none() {
+                    return Ok(Phase::ExportQuiescing);
+                }
+                sleep(DRAIN_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            next = drained => next,
+            failure = keep_copying => failure,
+        }
+    }
+
+    /// Completes when the pause must end, because an activity would time out.
+    async fn watch_deadlines(&self, found: &[blockers::Blocker], options: Options) -> Result<()> {
+        loop {
+            blockers::check_deadlines(found, options, self.ctx.clock.wall(), Duration::ZERO, Duration::ZERO)?;
+            sleep(DRAIN_CHECK_INTERVAL).await;
+        }
     }
 
     /// Does the work of a phase in which applications wait. Returns the next phase.
@@ -346,8 +448,8 @@ impl Export<'_> {
         let found = self.blockers().await?;
         blockers::check_permanent(&found)?;
         if let Some(reason) = blockers::of_open_runs(&found, options).filter(|_| !planted!(ExportedUnsettled)) {
-            self.state.lock().blockers = Some(reason);
-            return Ok(Phase::ExportQuiescing);
+            blockers::check_deadlines(&found, options, self.ctx.clock.wall(), Duration::ZERO, Duration::ZERO)?;
+            return Ok(self.state.lock().keep_waiting(&found, reason, options, Instant::now()));
         }
         self.state.lock().blockers = None;
         if phase != Phase::ExportHeld {
@@ -357,8 +459,10 @@ impl Export<'_> {
             self.copy_settings().await?;
             while !self.copy_closed_runs(0).await? {}
             self.target.set_stage(Stage::Open).await?;
+            self.state.lock().begin_open_runs();
             tokio::select! {
                 biased;
+                too_late = self.watch_deadlines(&found, options) => return too_late.map(|()| phase),
                 copied = try_join(self.copy_routing(), self.copy_open_runs()) => copied.map(drop)?,
                 too_slow = self.watch_speed(options) => return too_slow.map(|()| phase),
             }
@@ -474,6 +578,25 @@ impl State {
         }
     }
 
+    /// Returns the next phase of a pause that has `found` blockers. If one lasts, clients are released until it ends.
+    fn keep_waiting(&mut self, found: &[blockers::Blocker], reason: String, options: Options, now: Instant) -> Phase {
+        self.blockers = Some(reason);
+        self.lasting.update(found, options, now);
+        let lasting = now.checked_sub(quiesce_time(options)).and_then(|time| self.lasting.describe_since(time));
+        if lasting.is_none() || self.releases >= RELEASES_MAX {
+            return Phase::ExportQuiescing;
+        }
+        (self.lasting, self.releases) = (Lasting::default(), self.releases + 1);
+        Phase::ExportCopying
+    }
+
+    /// Discards what an earlier attempt at the open runs has counted.
+    fn begin_open_runs(&mut self) {
+        let before = self.before_open_runs.get_or_insert_with(|| (self.progress.runs_copied, self.notes.clone()));
+        (self.progress.runs_copied, self.notes) = before.clone();
+        self.progress.schedules_copied = 0;
+    }
+
     /// Puts the position into the progress. It stays as it is after the first pass, when open runs are counted too.
     fn save_position(&mut self) {
         let Some(last) = self.closed.keys().next_back().filter(|_| !self.progress.is_first_pass_done) else { return };
@@ -519,8 +642,20 @@ pub fn is_unfinished(phase: Phase) -> bool {
     phase.is_exporting() || phase == Phase::ExportUndoing
 }
 
+fn open_runs() -> Filter {
+    Filter::all_of(Vec::new()).and("ExecutionStatus", Check::Equal(Value::Status(Running)))
+}
+
 fn pause_max(options: Options) -> Duration {
     options.pause_max.and_then(|limit| limit.try_into().ok()).unwrap_or_default()
+}
+
+fn quiesce_time(options: Options) -> Duration {
+    (pause_max(options) / QUIESCE_PARTS).max(QUIESCE_TIME_MIN)
+}
+
+fn drain_timeout(options: Options) -> Duration {
+    options.drain_timeout.and_then(|limit| limit.try_into().ok()).unwrap_or_default()
 }
 
 fn deadline() -> Instant {
@@ -547,5 +682,15 @@ mod tests {
         let resumed = State::resume(&Migration { progress: Some(state.progress), ..Migration::default() });
         assert!(resumed.closed.values().map(|cursor| cursor.time).eq([5, 0, 20]));
         assert_eq!((resumed.progress.runs_copied, resumed.notes), (1, state.notes), "b and c are compared again");
+    }
+
+    #[test]
+    fn clients_are_released_if_one_workflow_task_keeps_them_waiting() {
+        let task = [blockers::Blocker { kind: blockers::Kind::RunningWorkflowTask.into(), ..Default::default() }];
+        let (mut state, began) = (State::default(), Instant::now());
+        let mut phase_at = |time| state.keep_waiting(&task, String::new(), Options::default(), time);
+        for expected in [Phase::ExportCopying, Phase::ExportCopying, Phase::ExportQuiescing] {
+            assert_eq!([phase_at(began), phase_at(began + QUIESCE_TIME_MIN)], [Phase::ExportQuiescing, expected]);
+        }
     }
 }

@@ -1,8 +1,7 @@
 //! Moves a namespace from Temporal and back, and restores single workflows into a live cluster.
 //!
 //! # Contract
-//! All traffic to Temporal goes through [`temporal::Temporal`], which the simulation replaces. [`source`] and [`plan`]
-//! only read.
+//! All traffic to Temporal goes through [`temporal::Temporal`], which the simulation replaces. [`plan`] only reads.
 
 pub mod export;
 pub mod job;

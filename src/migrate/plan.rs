@@ -5,7 +5,7 @@
 //! the same things. The state of every open run is read. Unless the plan is thorough, closed runs and histories are
 //! only sampled.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,9 +13,13 @@ use bristlecone_machine::Limits;
 use bristlecone_proto::record::SourceFinding;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use crate::source::{self, Api, Error, Listed, Listing, Result, Run, Source, warning};
+use crate::export::ExpectedPause;
+use crate::source::{
+    self, Api, Error, Listed, Listing, Names, Queue, Result, Run, STALL_TIME, Source, stalled, warning,
+};
 use crate::temporal::{Client, Temporal};
 use crate::throttled::{Caller, Throttled};
 
@@ -29,6 +33,11 @@ const EXAMPLES_MAX: usize = 10;
 const PAUSE_BASE: Duration = Duration::from_millis(500);
 /// The calls for a run's state and for the first page of its history.
 const CALLS_PER_RUN: u64 = 2;
+/// The default of a cutover's `--max-pause`.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The most unsettled runs that are read again, and the pause before each round.
+const UNSETTLED_MAX: usize = 1_000;
+const UNSETTLED_PAUSE: Duration = Duration::from_millis(500);
 
 /// The namespace to plan for, and how to read it.
 #[derive(Debug, Clone)]
@@ -41,6 +50,8 @@ pub struct Options {
     pub is_thorough: bool,
     /// The most calls per second, for planning and for the estimate of the copy.
     pub rate: u32,
+    /// The runs that closed before this Unix time in nanoseconds stay behind. 0 if all move.
+    pub closed_since: i64,
 }
 
 /// What a migration would move, its estimated duration, and its findings.
@@ -74,6 +85,8 @@ pub struct Plan {
     pub pause: Duration,
     /// Why the namespace could not be exported back to this Temporal. `None` if it could.
     pub export_blocker: Option<String>,
+    /// How long an export of the namespace, as it is now, would make calls wait.
+    pub export_pause: ExpectedPause,
     /// What cannot move or changes, by kind.
     pub findings: BTreeMap<String, Findings>,
 }
@@ -108,6 +121,22 @@ struct Planner<'a> {
     source: Source,
     options: &'a Options,
     plan: Plan,
+    unsettled: Vec<Unsettled>,
+}
+
+/// A run on which Temporal had work in flight.
+struct Unsettled {
+    listed: Listed,
+    version: i64,
+    reason: String,
+    since: Instant,
+}
+
+/// A run's state, and the outcome of reading its history if that was tried.
+struct Read {
+    run: Run,
+    unsettled: Option<Unsettled>,
+    history: Option<Result<()>>,
 }
 
 /// Reads a namespace, and returns the plan of its migration. `report` is called with the plan so far after each page of
@@ -119,7 +148,8 @@ pub async fn build(connection: Arc<dyn Temporal>, options: &Options, report: imp
     let throttled = Arc::new(Throttled::new(connection, options.rate, Caller::Plan));
     let client = Client::new(Arc::clone(&throttled) as Arc<dyn Temporal>, &options.namespace);
     let api = if options.public_only { Api::Public } else { Api::Admin };
-    let source = Source::open(client.clone(), api).await?;
+    let names = Names::default();
+    let source = Source::open(client.clone(), api, names.clone()).await?;
     let plan = Plan {
         version: source.version().to_owned(),
         namespace_id: source.namespace_id().to_owned(),
@@ -127,28 +157,58 @@ pub async fn build(connection: Arc<dyn Temporal>, options: &Options, report: imp
         export_blocker: source::export_blocker(&client).await?,
         ..Plan::default()
     };
-    let mut planner = Planner { source, options, plan };
+    let mut planner = Planner { source, options, plan, unsettled: Vec::new() };
     planner.read_runs(Listing::Open, &report).await?;
-    planner.read_runs(Listing::Closed, &report).await?;
+    planner.read_runs(Listing::closed_since(options.closed_since), &report).await?;
     let run_call = throttled.mean_call_time();
     planner.read_schedules().await?;
     planner.plan.deployments = planner.source.read_deployments().await?.len();
-    planner.plan.task_queue_configs = planner.source.count_queue_configs().await?;
-    for finding in planner.source.check().await? {
+    let queues = planner.source.read_queues_in_use(BTreeSet::new()).await?;
+    planner.plan.task_queue_configs = queues.iter().filter(|queue| queue.is_configured()).count();
+    planner.find_stalled_runs().await?;
+    planner.plan.estimate(options.rate, run_call);
+    let mut findings = planner.source.check().await?;
+    findings.extend(planner.source.check_handover(""));
+    findings.extend(preparations(&planner.plan, &queues, names.endpoints()));
+    for finding in findings {
         planner.add_finding(finding);
     }
-    let mut plan = planner.plan;
-    let calls = (plan.open.count + plan.closed.count) * CALLS_PER_RUN;
-    plan.copy_time = Duration::from_secs(calls.div_ceil(u64::from(options.rate.max(1))));
-    let busy_time = run_call.saturating_mul(u32::try_from(plan.busy_runs * CALLS_PER_RUN).unwrap_or(u32::MAX));
-    plan.pause = PAUSE_BASE + busy_time / READS_MAX;
-    Ok(plan)
+    Ok(planner.plan)
+}
+
+/// Returns what a cutover will require of the operator, apart from the blockers.
+fn preparations(plan: &Plan, queues: &[Queue], endpoints: Vec<String>) -> Vec<SourceFinding> {
+    let pollers =
+        queues.iter().flat_map(|queue| queue.pollers.iter().map(|poller| (&poller.identity, &queue.key.name)));
+    let workers = pollers.collect::<BTreeSet<_>>().into_iter().map(|(identity, queue)| {
+        let remedy = "point each at this cluster after `migrate start`; the cutover is refused until then";
+        warning("worker", format_args!("worker {identity}"), format_args!("it polls task queue {queue}"), remedy)
+    });
+    let endpoints = endpoints.into_iter().map(|name| {
+        let remedy = "create it in this cluster; the cutover is refused until then";
+        warning("used-nexus-endpoint", format_args!("Nexus endpoint {name}"), "workflows have called it", remedy)
+    });
+    let pause = (plan.pause > PAUSE_MAX).then(|| {
+        let problem = format!("it may be longer than {PAUSE_MAX:?}, after which a cutover is aborted");
+        warning("long-pause", "the pause", problem, "cut over when fewer runs are busy, or raise --max-pause")
+    });
+    workers.chain(endpoints).chain(pause).collect()
 }
 
 impl Plan {
     /// Returns whether anything prevents a cutover.
     pub fn is_blocked(&self) -> bool {
         self.findings.values().flat_map(|findings| &findings.examples).any(|finding| finding.is_blocking)
+    }
+
+    /// Derives the durations from the counts. `call_time` is how long Temporal takes to read a run.
+    fn estimate(&mut self, rate: u32, call_time: Duration) {
+        let calls = (self.open.count + self.closed.count) * CALLS_PER_RUN;
+        self.copy_time = Duration::from_secs(calls.div_ceil(u64::from(rate.max(1))));
+        let busy_time = call_time.saturating_mul(u32::try_from(self.busy_runs * CALLS_PER_RUN).unwrap_or(u32::MAX));
+        self.pause = PAUSE_BASE + busy_time / READS_MAX;
+        self.export_pause =
+            ExpectedPause::of(self.open.count + self.schedules, self.deployments + self.task_queue_configs);
     }
 }
 
@@ -171,14 +231,14 @@ impl Planner<'_> {
                 }
             }
             let mut reads = stream::iter(reads).buffered(READS_MAX as usize);
-            while let Some((run, history)) = reads.next().await {
-                self.add_run(listing, run, history)?;
+            while let Some(read) = reads.next().await {
+                self.add_run(listing, read)?;
             }
             report(&self.plan);
             if page.next.is_empty() {
                 return Ok(());
             }
-            if !is_open && !is_thorough {
+            if !is_open && !is_thorough && self.source.has_queries() {
                 let Runs { count: sampled, bytes } = self.plan.closed;
                 let count = self.source.count_runs(listing).await?;
                 self.plan.closed = Runs { count, bytes: (bytes / sampled.max(1)).saturating_mul(count) };
@@ -188,17 +248,38 @@ impl Planner<'_> {
         }
     }
 
-    /// `history` is the outcome of reading the run's history, if that was tried.
-    fn add_run(&mut self, listing: Listing, run: Result<Option<Run>>, history: Option<Result<()>>) -> Result<()> {
+    fn add_run(&mut self, listing: Listing, read: Result<Option<Read>>) -> Result<()> {
+        let read = self.unless_refused(read)?;
+        self.plan.open.count += u64::from(read.is_none() && listing == Listing::Open);
+        let Some(Some(Read { run, unsettled, history })) = read else { return Ok(()) };
         if let Some(history) = history {
             self.plan.histories_read += 1;
             self.unless_refused(history)?;
         }
-        match self.unless_refused(run)? {
-            None if listing == Listing::Open => self.plan.open.count += 1,
-            // One that has closed since it was listed is in the next listing.
-            Some(Some(run)) if run.is_open() => self.add_open_run(&run),
-            _ => {}
+        self.unsettled.extend(unsettled.filter(|_| self.unsettled.len() < UNSETTLED_MAX));
+        // One that has closed since it was listed is in the next listing.
+        if run.is_open() {
+            self.add_open_run(&run);
+        }
+        Ok(())
+    }
+
+    /// Reads the unsettled runs again, until each has made progress or is a blocker.
+    async fn find_stalled_runs(&mut self) -> Result<()> {
+        while !self.unsettled.is_empty() {
+            sleep(UNSETTLED_PAUSE).await;
+            for earlier in std::mem::take(&mut self.unsettled) {
+                let read = read_run(self.source.clone(), earlier.listed.clone(), Depth::State).await;
+                let Some(Some(Read { run, unsettled: Some(now), .. })) = self.unless_refused(read)? else { continue };
+                if (now.version, &now.reason) != (earlier.version, &earlier.reason) {
+                    continue;
+                }
+                if earlier.since.elapsed() < STALL_TIME {
+                    self.unsettled.push(earlier);
+                } else {
+                    self.add_finding(stalled(&run.subject(), &now.reason));
+                }
+            }
         }
         Ok(())
     }
@@ -263,14 +344,13 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the run's state, and the outcome of reading its history if that was tried.
-async fn read_run(source: Source, listed: Listed, depth: Depth) -> (Result<Option<Run>>, Option<Result<()>>) {
-    let run = source.read_run(&listed.workflow_id, &listed.run_id).await;
-    let history = match &run {
-        Ok(Some(run)) if depth == Depth::History => Some(read_history(&source, run).await),
-        _ => None,
-    };
-    (run, history)
+/// Returns `None` if the run has been deleted.
+async fn read_run(source: Source, listed: Listed, depth: Depth) -> Result<Option<Read>> {
+    let Some(run) = source.read_run(&listed.workflow_id, &listed.run_id).await? else { return Ok(None) };
+    let (version, since) = (run.version(), Instant::now());
+    let unsettled = source.unsettled(&run).await?.map(|reason| Unsettled { listed, version, reason, since });
+    let history = if depth == Depth::History { Some(read_history(&source, &run).await) } else { None };
+    Ok(Some(Read { run, unsettled, history }))
 }
 
 async fn read_history(source: &Source, run: &Run) -> Result<()> {
@@ -290,4 +370,19 @@ async fn read_history(source: &Source, run: &Run) -> Result<()> {
 async fn read_schedule(source: Source, id: String) -> Result<bool> {
     let Some(description) = source.read_schedule(&id).await? else { return Ok(false) };
     source.check_schedule(&id, &description).await.map(|()| true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_that_a_default_cutover_would_abort_is_announced() {
+        let kinds = |busy_runs| {
+            let mut plan = Plan { busy_runs, ..Plan::default() };
+            plan.estimate(500, Duration::from_millis(10));
+            preparations(&plan, &[], Vec::new()).into_iter().map(|it| it.kind).collect::<Vec<_>>()
+        };
+        assert_eq!((kinds(1_000), kinds(2_000)), (vec![], vec!["long-pause".to_owned()]));
+    }
 }

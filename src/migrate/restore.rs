@@ -5,7 +5,8 @@
 //! run that cannot be restored is reported, and does not stop the others.
 //!
 //! A restored parent asks its children for their outcomes, and treats a missing child as failed. So closed runs are
-//! restored first, and then open ones, the youngest first. A parent that still lacks a child is refused.
+//! restored first, and then open ones, the youngest first. A parent that still lacks a child is refused, and so is one
+//! whose child has been terminated, as happens when the parent is deleted.
 
 mod archive;
 mod backup;
@@ -27,10 +28,11 @@ use bristlecone_proto::google::rpc;
 use bristlecone_proto::grpc::{AdminServiceClient, WorkflowServiceClient};
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
-use bristlecone_proto::temporal::api::enums::v1::ResourceExhaustedCause;
+use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, WorkflowExecutionStatus};
 use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
 use bristlecone_proto::{EntityKind, Message};
 use bristlecone_storage::runtime::Entropy;
@@ -138,7 +140,7 @@ impl<'a> Restorer<'a> {
         Ok(Self { admin, workflows, rename, is_held, needs_children: !is_held, entropy, observer })
     }
 
-    /// Restores open runs even if their open children do not exist.
+    /// Restores open runs even if their open children do not exist, or have been terminated.
     pub fn allow_missing_children(&mut self) {
         self.needs_children = false;
     }
@@ -217,16 +219,21 @@ impl<'a> Restorer<'a> {
         Ok(())
     }
 
-    /// Returns the id of the first run in a run's chain, or `None` if the run does not exist. An empty namespace is the
-    /// destination, and an empty run id the current run.
-    async fn first_run(&self, namespace: &str, workflow_id: &str, run_id: &str) -> Result<Option<String>, NotRestored> {
+    /// Describes a run, or returns `None` if it does not exist. An empty namespace is the destination, and an empty
+    /// run id the current run.
+    async fn describe(
+        &self,
+        namespace: &str,
+        workflow_id: &str,
+        run_id: &str,
+    ) -> Result<Option<WorkflowExecutionInfo>, NotRestored> {
         let request = DescribeWorkflowExecutionRequest {
             namespace: if namespace.is_empty() { &self.rename.to_name } else { namespace }.to_owned(),
             execution: Some(WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() }),
         };
         match retry(async || self.workflows.clone().describe_workflow_execution(request.clone()).await).await {
             Err(status) if status.code() == Code::NotFound => Ok(None),
-            described => Ok(Some(described?.workflow_execution_info.unwrap_or_default().first_run_id)),
+            described => Ok(described?.workflow_execution_info),
         }
     }
 
@@ -332,17 +339,27 @@ impl Upload<'_> {
     }
 
     async fn check_children(&self) -> Result<(), NotRestored> {
-        let (restorer, mut missing) = (self.restorer, Vec::new());
+        let (restorer, mut missing, mut terminated) = (self.restorer, Vec::new(), Vec::new());
         for (namespace, child) in self.children.values().filter(|_| restorer.needs_children) {
             let WorkflowExecution { workflow_id, run_id } = child;
             // Retention may have deleted the first run of a child that is still open.
-            let is_current = restorer.first_run(namespace, workflow_id, "").await?.as_ref() == Some(run_id);
-            if !is_current && restorer.first_run(namespace, workflow_id, run_id).await?.is_none() {
-                missing.push(workflow_id);
+            match restorer.describe(namespace, workflow_id, "").await?.filter(|it| it.first_run_id == *run_id) {
+                Some(current) if current.status() == WorkflowExecutionStatus::Terminated => {
+                    terminated.push(workflow_id);
+                }
+                None if restorer.describe(namespace, workflow_id, run_id).await?.is_none() => missing.push(workflow_id),
+                Some(_) | None => {}
             }
         }
-        if missing.is_empty() || restorer.first_run("", self.workflow_id, &self.chunk.run_id).await?.is_some() {
+        let is_complete = missing.is_empty() && terminated.is_empty();
+        if is_complete || restorer.describe("", self.workflow_id, &self.chunk.run_id).await?.is_some() {
             return Ok(());
+        }
+        if missing.is_empty() {
+            return Err(NotRestored::Failed(format!(
+                "it waits for the children {terminated:?}, which have been terminated since; delete them and restore \
+                 them too, or pass --allow-missing-children to let it see them terminated"
+            )));
         }
         Err(NotRestored::Failed(format!(
             "it waits for the children {missing:?}, which do not exist; restore them too, or pass \

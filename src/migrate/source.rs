@@ -1,8 +1,8 @@
 //! Reads a namespace at Temporal, in the form that the importer takes.
 //!
 //! # Contract
-//! Only [`Source::complete_schedule`] writes to the source, and no failed call is retried. Unknown content is refused,
-//! with an error that names it.
+//! Only [`Source::complete_schedule`] and `handover.rs` write to the source, and no failed call is retried. Unknown
+//! content is refused, with an error that names it.
 //!
 //! A run is read in two steps: its state, and then its history up to the event at which that state ends. The two
 //! therefore agree, however the run changes meanwhile. The state comes from Temporal's admin service. The public API
@@ -12,48 +12,53 @@
 mod check;
 mod described;
 mod events;
+mod handover;
 mod history;
 mod metadata;
+mod names;
 mod namespace;
+mod release;
 mod run;
 mod schedule;
 mod settled;
 mod stored;
 pub mod wire;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use bristlecone_machine::time::nanos;
+use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::record::{self, SourceFinding};
+use bristlecone_proto::temporal::api::filter::v1::WorkflowExecutionFilter;
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
+use bristlecone_proto::temporal::api::workflowservice::v1::list_closed_workflow_executions_request::Filters;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    CountWorkflowExecutionsRequest, CountWorkflowExecutionsResponse, GetClusterInfoResponse, GetSystemInfoRequest,
-    GetSystemInfoResponse, ListWorkflowExecutionsRequest, ListWorkflowExecutionsResponse,
+    CountWorkflowExecutionsRequest, CountWorkflowExecutionsResponse, GetClusterInfoResponse, GetSystemInfoResponse,
+    ListClosedWorkflowExecutionsRequest, ListWorkflowExecutionsRequest, ListWorkflowExecutionsResponse,
 };
 use bytes::Bytes;
-use parking_lot::Mutex;
 use prost_types::Timestamp;
 use tonic::{Code, Status};
 
-pub(crate) use self::events::decode_whole;
 pub use self::events::{Relative, client_identity, linked_run_id, relatives};
+pub(crate) use self::events::{decode_whole, is_reset, search_attributes};
+pub use self::handover::HANDOVER_KEY;
+pub(crate) use self::handover::Handover;
 pub use self::history::History;
-pub use self::metadata::{Deployment, Metadata};
+pub use self::metadata::{Deployment, Metadata, Queue};
 pub(crate) use self::metadata::{deployment_changes, queue_change};
+pub use self::names::Names;
+pub(crate) use self::release::{Ability, Release};
 pub use self::run::Run;
 pub(crate) use self::schedule::as_scheduler;
 pub use self::schedule::has_manual_actions;
+pub(crate) use self::settled::{STALL_TIME, stalled};
 use crate::temporal::Client;
 use crate::temporal::errors::is_namespace_not_found;
 
-/// The releases whose stored state we know.
-const VERSIONS: [&str; 2] = ["1.31", "1.32"];
 /// The number of items to ask for in a page of a listing.
 const PAGE_SIZE: i32 = 500;
-/// The most task queues whose configuration is read. Each costs three calls in every sweep.
-const TASK_QUEUES_MAX: usize = 10_000;
 
 /// A namespace at Temporal. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -61,9 +66,10 @@ pub struct Source {
     client: Client,
     version: Arc<str>,
     has_admin: bool,
+    /// Its visibility store accepts queries.
+    has_queries: bool,
     settings: Arc<Settings>,
-    /// The task queues that runs have named so far. Temporal cannot list them.
-    task_queues: Arc<Mutex<BTreeSet<String>>>,
+    names: Names,
 }
 
 /// The API through which runs are read.
@@ -82,6 +88,8 @@ struct Settings {
     /// The names of search attributes, by the names of the fields that store them.
     aliases: BTreeMap<String, String>,
     findings: Vec<SourceFinding>,
+    handover: Handover,
+    is_locked: bool,
 }
 
 /// Why something could not be read.
@@ -112,6 +120,8 @@ pub enum Listing {
     ClosedSince(Timestamp),
     /// Runs that a schedule started at or after this time of Temporal's clock.
     ScheduledSince(Timestamp),
+    /// Runs that timed out at or after this time of Temporal's clock.
+    TimedOutSince(Timestamp),
 }
 
 /// A page of a listing.
@@ -139,13 +149,15 @@ pub struct Listed {
 }
 
 impl Source {
-    /// Checks Temporal's version, and reads the namespace's settings.
+    /// Reads Temporal's version and the namespace's settings. An untested release is read through the public API; see
+    /// [`Source::check_server`].
     ///
     /// # Errors
-    /// A call failed, the version is untested, the namespace is missing, or the admin service is needed but closed.
-    pub async fn open(client: Client, api: Api) -> Result<Self> {
-        let system: GetSystemInfoResponse = client.workflow("GetSystemInfo", &GetSystemInfoRequest::default()).await?;
-        check_version(&system.server_version)?;
+    /// A call failed, the namespace is missing, or the admin service is needed but closed.
+    pub async fn open(client: Client, api: Api, names: Names) -> Result<Self> {
+        let version = read_version(&client).await?;
+        let release = Release::of(&version);
+        let api = if release.refusal().is_some() { Api::Public } else { api };
         if client.namespace() == "temporal-system" {
             let problem = "it has Temporal's own workflows";
             return Err(refused("system-namespace", "namespace temporal-system", problem, "leave it there"));
@@ -160,8 +172,37 @@ impl Source {
             check_is_temporal(&client).await?;
             return Err(admin_closed(&status));
         }
-        let version = system.server_version.into();
-        Ok(Self { client, version, has_admin: api == Api::Admin, settings, task_queues: Arc::default() })
+        let has_admin = api == Api::Admin;
+        let mut source = Self { client, version: version.into(), has_admin, has_queries: true, settings, names };
+        if !release.has(Ability::QueriesInEveryStore) {
+            source.has_queries = match source.list(check::DIVIDED_RUNS.into(), Bytes::new()).await {
+                Err(Error::Call(status)) if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) => {
+                    false
+                }
+                listed => listed.map(|_| true)?,
+            };
+        }
+        Ok(source)
+    }
+
+    /// Returns a reader of the same namespace that uses only the public API.
+    pub(crate) fn public(&self) -> Self {
+        Self { has_admin: false, ..self.clone() }
+    }
+
+    /// Returns whether Temporal's release has an ability.
+    pub(crate) fn has(&self, ability: Ability) -> bool {
+        self.release().has(ability)
+    }
+
+    /// Returns whether reading an open run makes its pending queries and updates start over.
+    pub(crate) fn evicts_runs(&self) -> bool {
+        self.has_admin && !self.has(Ability::ReadWithoutEviction)
+    }
+
+    /// Returns whether runs can be counted, and selected by more than whether they are open.
+    pub(crate) fn has_queries(&self) -> bool {
+        self.has_queries
     }
 
     /// Returns a source with the namespace's current settings.
@@ -199,19 +240,35 @@ impl Source {
     /// # Errors
     /// The call failed.
     pub async fn list_runs(&self, listing: Listing, token: Bytes) -> Result<Page<Listed>> {
-        let page = self.list(listing.query(), token).await?;
+        Ok(self.to_listed(match listing {
+            _ if self.has_queries => self.list(listing.query(self.release()), token).await?,
+            Listing::Open => self.list_without_query("ListOpenWorkflowExecutions", None, token).await?,
+            _ => self.list_without_query("ListClosedWorkflowExecutions", None, token).await?,
+        }))
+    }
+
+    /// Returns a page of the closed runs of one workflow id, the latest first.
+    pub(crate) async fn list_runs_of(&self, workflow_id: &str, token: Bytes) -> Result<Page<Listed>> {
+        let filter = WorkflowExecutionFilter { workflow_id: workflow_id.to_owned(), run_id: String::new() };
+        let filters = Some(Filters::ExecutionFilter(filter));
+        Ok(self.to_listed(self.list_without_query("ListClosedWorkflowExecutions", filters, token).await?))
+    }
+
+    fn to_listed(&self, page: Page<WorkflowExecutionInfo>) -> Page<Listed> {
         let listed = |info: WorkflowExecutionInfo| {
-            self.record_task_queue(&info.task_queue);
+            if if_set(info.close_time).is_none() {
+                self.names.add_queue(&info.task_queue);
+            }
             let execution = info.execution.unwrap_or_default();
             Listed {
                 workflow_id: execution.workflow_id,
                 run_id: execution.run_id,
-                close_time: info.close_time,
+                close_time: if_set(info.close_time),
                 history_length: info.history_length,
                 history_bytes: info.history_size_bytes,
             }
         };
-        Ok(Page { items: page.items.into_iter().map(listed).collect(), next: page.next })
+        Page { items: page.items.into_iter().map(listed).collect(), next: page.next }
     }
 
     /// Returns the number of runs in a listing.
@@ -219,7 +276,7 @@ impl Source {
     /// # Errors
     /// The call failed.
     pub async fn count_runs(&self, listing: Listing) -> Result<u64> {
-        let request = CountWorkflowExecutionsRequest { namespace: self.name(), query: listing.query() };
+        let request = CountWorkflowExecutionsRequest { namespace: self.name(), query: listing.query(self.release()) };
         let counted: CountWorkflowExecutionsResponse =
             self.client.workflow("CountWorkflowExecutions", &request).await?;
         Ok(counted.count.unsigned_abs())
@@ -230,6 +287,29 @@ impl Source {
             ListWorkflowExecutionsRequest { namespace: self.name(), page_size: PAGE_SIZE, next_page_token, query };
         let page: ListWorkflowExecutionsResponse = self.client.workflow("ListWorkflowExecutions", &request).await?;
         Ok(Page { items: page.executions, next: page.next_page_token })
+    }
+
+    /// Calls one of the two older listings. Their messages are wire-compatible.
+    async fn list_without_query(
+        &self,
+        method: &str,
+        filters: Option<Filters>,
+        next_page_token: Bytes,
+    ) -> Result<Page<WorkflowExecutionInfo>> {
+        let (namespace, maximum_page_size) = (self.name(), PAGE_SIZE);
+        let request = ListClosedWorkflowExecutionsRequest {
+            namespace,
+            maximum_page_size,
+            next_page_token,
+            filters,
+            start_time_filter: None,
+        };
+        let page: ListWorkflowExecutionsResponse = self.client.workflow(method, &request).await?;
+        Ok(Page { items: page.executions, next: page.next_page_token })
+    }
+
+    fn release(&self) -> Release {
+        Release::of(&self.version)
     }
 
     fn name(&self) -> String {
@@ -248,23 +328,22 @@ impl Source {
             "abort the migration, and start it again",
         ))
     }
-
-    /// Remembers a task queue. The set holds one name more than the limit, so that exceeding it can be detected.
-    fn record_task_queue(&self, name: &str) {
-        let mut names = self.task_queues.lock();
-        if !name.is_empty() && names.len() <= TASK_QUEUES_MAX && !names.contains(name) {
-            names.insert(name.to_owned());
-        }
-    }
 }
 
 impl Listing {
-    fn query(self) -> String {
+    /// Selects the runs that closed at or after this Unix time in nanoseconds, or all closed runs if it is 0.
+    pub fn closed_since(time: i64) -> Self {
+        if time <= 0 { Self::Closed } else { Self::ClosedSince(timestamp(time)) }
+    }
+
+    fn query(self, release: Release) -> String {
+        let (open, closed) = release.open_and_closed();
         let format = |time: Timestamp| jiff::Timestamp::from_nanosecond(nanos(&time).into()).unwrap_or_default();
         match self {
-            Self::Open => "CloseTime IS NULL".to_owned(),
-            Self::Closed => "CloseTime IS NOT NULL".to_owned(),
-            Self::ClosedSince(time) => format!("CloseTime >= '{}'", format(time)),
+            Self::Open => open.to_owned(),
+            Self::Closed => closed.to_owned(),
+            Self::ClosedSince(time) => format!("{closed} AND CloseTime >= '{}'", format(time)),
+            Self::TimedOutSince(time) => format!("ExecutionStatus = 'TimedOut' AND CloseTime >= '{}'", format(time)),
             Self::ScheduledSince(time) => {
                 format!("StartTime >= '{}' AND TemporalScheduledById IS NOT NULL", format(time))
             }
@@ -277,6 +356,12 @@ impl Listing {
 /// # Errors
 /// The call failed.
 pub async fn export_blocker(client: &Client) -> Result<Option<String>> {
+    let version = read_version(client).await?;
+    if !Release::of(&version).has(Ability::Import) {
+        return Ok(Some(format!(
+            "An export needs Temporal 1.31 or later, and this is {version}; export to another cluster"
+        )));
+    }
     match describe_cluster(client).await {
         Ok(cluster) if cluster.is_global_namespace_enabled => Ok(None),
         Ok(_) => Ok(Some(
@@ -298,7 +383,7 @@ async fn describe_cluster(client: &Client) -> std::result::Result<wire::Describe
     client.admin("DescribeCluster", &()).await
 }
 
-/// Refuses a Bristlecone server as the source. A cluster that migrated from itself would forward calls in a loop.
+/// Refuses a Bristlecone server as the source, also behind a proxy that drops the header of a migration's calls.
 async fn check_is_temporal(client: &Client) -> Result<()> {
     match client.workflow::<GetClusterInfoResponse>("GetClusterInfo", &()).await {
         Ok(cluster) if cluster.persistence_store.starts_with("bristlecone") => {
@@ -310,16 +395,11 @@ async fn check_is_temporal(client: &Client) -> Result<()> {
     }
 }
 
-fn check_version(version: &str) -> Result<()> {
-    if VERSIONS.iter().any(|known| version.strip_prefix(known).is_some_and(|rest| rest.starts_with('.'))) {
-        return Ok(());
+async fn read_version(client: &Client) -> Result<String> {
+    match unless_unimplemented(client.workflow::<GetSystemInfoResponse>("GetSystemInfo", &()).await)? {
+        Some(system) => Ok(system.server_version),
+        None => Ok(client.workflow::<GetClusterInfoResponse>("GetClusterInfo", &()).await?.server_version),
     }
-    Err(refused(
-        "untested-version",
-        format_args!("Temporal {version}"),
-        format_args!("only releases {} can be read", VERSIONS.join(" and ")),
-        "upgrade an older Temporal first, or Bristlecone for a newer one",
-    ))
 }
 
 fn admin_closed(status: &Status) -> Error {

@@ -7,6 +7,7 @@
 
 pub mod errors;
 mod grpc;
+mod pool;
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -27,6 +28,10 @@ pub const WORKFLOW_SERVICE: &str = "/temporal.api.workflowservice.v1.WorkflowSer
 pub const OPERATOR_SERVICE: &str = "/temporal.api.operatorservice.v1.OperatorService/";
 /// The start of the paths of Temporal's admin service.
 pub const ADMIN_SERVICE: &str = "/temporal.server.api.adminservice.v1.AdminService/";
+/// The header of every call to Temporal. A node rejects a call that has it, so a wrong address cannot cause a loop.
+pub const MIGRATION_HEADER: &str = "bristlecone-migration";
+/// The identity in the changes that a migration makes in Temporal.
+pub(crate) const IDENTITY: &str = "bristlecone-migrate";
 /// The limit on a response. It is that of Temporal's own clients.
 pub const RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// The timeout of a [`Client`]'s calls.
@@ -58,6 +63,8 @@ pub struct Call {
     pub request: Bytes,
     /// Enforced here, and sent to Temporal, which ends a long poll shortly before it.
     pub timeout: Duration,
+    /// Whether the call may wait for a task or an event. Other calls never queue behind such calls.
+    pub may_wait: bool,
 }
 
 /// Makes typed calls on behalf of one namespace. Cheap to clone.
@@ -113,7 +120,7 @@ impl Client {
             metadata.insert("temporal-namespace", namespace);
         }
         let (path, request) = (format!("{service}{method}"), request.encode_to_vec().into());
-        self.connection.call(Call { path, metadata, request, timeout: TIMEOUT }).await
+        self.connection.call(Call { path, metadata, request, timeout: TIMEOUT, may_wait: false }).await
     }
 }
 

@@ -17,7 +17,8 @@ use crate::temporal::{Call, Temporal};
 
 /// The beginnings of the methods that read Temporal's visibility store. By default it allows ten of them per second,
 /// which the applications need too.
-const LISTINGS: [&str; 4] = ["/ListWorkflowExecutions", "/ListSchedules", "/ListWorkerDeployments", "/Count"];
+const LISTINGS: [&str; 6] =
+    ["/ListWorkflowExecutions", "/ListOpen", "/ListClosed", "/ListSchedules", "/ListWorkerDeployments", "/Count"];
 const CALLS_PER_LISTING: f64 = 100.0;
 const LISTING_RATE_MIN: f64 = 2.0;
 const RETRY: RetryPolicy =

@@ -243,7 +243,7 @@ fn mutable_state(run: &Run) -> wire::MutableState {
         execution_state: Some(state),
         next_event_id: head.next_event_id,
         buffered_events: run.buffered.iter().map(|(_, event)| buffered(event).encode_to_vec().into()).collect(),
-        chasm_nodes: BTreeMap::new(),
+        ..wire::MutableState::default()
     }
 }
 

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use bristlecone_base::memory::{Account, Charge, Exhausted, Priority, Tenant};
 use bristlecone_base::tls::{Listener, Port};
+use bristlecone_migrate::temporal;
 use bristlecone_proto::OWN_DESCRIPTORS;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
@@ -109,6 +110,9 @@ impl ApiService {
     }
 
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
+        if request.headers().contains_key(temporal::MIGRATION_HEADER) {
+            return temporal::errors::not_temporal().into_http();
+        }
         let path = request.uri().path();
         let Some(endpoint) = self.endpoints.get(path) else {
             let Some(route) = ROUTES.get(path).copied() else {

@@ -129,6 +129,7 @@ impl Connector {
             Ok(ALERT_RECORD) if self.tls.is_none() => Err(ConnectError::Mismatch(format!(
                 "the server requires TLS; pass {flags}tls, and {flags}tls-ca-path if its CA is private"
             ))),
+            Ok(b'H') => Err(ConnectError::Mismatch("that port serves HTTP/1; use the gRPC port".into())),
             Ok(_) => Ok(()),
             Err(error) => Err(explain(&error, flags)),
         }
@@ -227,6 +228,8 @@ pub(crate) fn client_config(trust: Trust, identity: Option<CertifiedKey>) -> any
 }
 
 fn parse_address(scheme: &str, address: &str) -> anyhow::Result<Uri> {
+    // The message leaves the address out, because it may have a password.
+    anyhow::ensure!(!address.contains('@'), "an address must be HOST:PORT, without a user name or a password");
     let uri = Uri::builder().scheme(scheme).authority(address).path_and_query("/").build();
     uri.ok().filter(|uri| uri.port().is_some()).with_context(|| format!("{address:?} is not HOST:PORT"))
 }

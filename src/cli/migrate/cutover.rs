@@ -6,6 +6,7 @@ use bristlecone_proto::migration::{CutOverMigrationRequest, Migration};
 
 use super::status;
 use crate::cluster::client::call_with_retries;
+use crate::confirm::{Confirmation, runs_of_namespace};
 use crate::task_queue::Scope;
 use crate::{Outcome, duration};
 
@@ -21,6 +22,18 @@ pub(crate) struct Args {
     /// How long to watch Temporal after the cutover for clients that still write to it [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     watch_for: Option<Duration>,
+    /// Do not wait up to 70s to see whether the workers that have polled Temporal directly are gone. One that still
+    /// runs repeats tasks after the cutover.
+    #[arg(long)]
+    ignore_direct_workers: bool,
+    /// Do not deprecate the namespace in Temporal, which is permanent, and do not stop its activity task queues.
+    #[arg(long)]
+    no_lock: bool,
+    /// Temporal is lost: serve the copy as it is. Everything that has not been copied is lost, and work may run again.
+    #[arg(long, conflicts_with_all = ["max_pause", "quiet_for", "watch_for", "ignore_direct_workers", "no_lock"])]
+    without_temporal: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     #[command(flatten)]
     scope: Scope,
 }
@@ -32,7 +45,20 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         pause_max: args.max_pause.map(TryInto::try_into).transpose()?,
         quiet: args.quiet_for.map(TryInto::try_into).transpose()?,
         watch: args.watch_for.map(TryInto::try_into).transpose()?,
+        ignore_direct_workers: args.ignore_direct_workers,
+        no_lock: args.no_lock,
+        without_temporal: args.without_temporal,
     };
+    if args.without_temporal {
+        let (name, runs) = (&request.namespace, runs_of_namespace(target, &request.namespace).await?);
+        let known = status::fetch(target, name).await?.pop().and_then(|it| it.migration?.progress).unwrap_or_default();
+        let question = format!(
+            "This serves the copy of namespace {name}, which has {runs}. Temporal last had {} runs, and at least {} \
+             had changes that were not copied. Those and all later changes are lost, and their activities run again.",
+            known.runs_total, known.backlog
+        );
+        args.confirmation.ask(question).await?;
+    }
     let status = call_with_retries(target, async |admin| admin.cut_over_migration(request.clone()).await).await?;
     let of = |migration: &Migration| migration.cutover.clone().unwrap_or_default();
     let number = status.migration.as_ref().map_or(0, |it| of(it).number);

@@ -53,8 +53,12 @@ impl TemporalFlags {
     /// Reads the files that the flags name.
     ///
     /// # Errors
-    /// A file cannot be read or is empty, or TLS settings are given although TLS is off.
+    /// The address has credentials, a file cannot be read or is empty, or TLS settings are given although TLS is off.
     pub(super) fn endpoint(&self) -> anyhow::Result<TemporalEndpoint> {
+        anyhow::ensure!(
+            !self.temporal_address.contains('@'),
+            "--temporal-address must be HOST:PORT, without a user name or a password"
+        );
         let api_key = match &self.temporal_api_key_file {
             Some(path) => read_api_key(path)?,
             None => self.temporal_api_key.clone().unwrap_or_default(),

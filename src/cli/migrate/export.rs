@@ -31,6 +31,12 @@ pub(crate) struct Args {
     /// Abort the export if calls would pause for longer than this [default: 1m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_pause: Option<Duration>,
+    /// Export the earlier runs of a workflow id whose latest run was deleted. One of them becomes its current run.
+    #[arg(long)]
+    allow_earlier_runs: bool,
+    /// Change nothing, and report the blockers and the expected pause. Exits with code 2 if there are blockers.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     scope: Scope,
     #[command(flatten)]
@@ -43,17 +49,22 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         namespace: args.scope.namespace()?,
         target: Some(args.temporal.endpoint()?),
         target_namespace: args.temporal_namespace.unwrap_or_default(),
+        dry_run: args.dry_run,
         options: Some(Options {
             rate: args.rate.unwrap_or(0),
             drain_timeout: args.drain_timeout.map(TryInto::try_into).transpose()?,
             pause_max: args.max_pause.map(TryInto::try_into).transpose()?,
             restarts_activities: args.restart_activities,
+            allows_earlier_runs: args.allow_earlier_runs,
             ..Options::default()
         }),
     };
     let mut admin = target.connect(TIMEOUT).await?;
     let begin = async |left: Duration| admin.export_namespace(with_deadline(request.clone(), left)).await;
     let status = wait_with_retries(TIMEOUT, begin).await?;
+    if args.dry_run {
+        return Ok(status::print_dry_run(target.output, status));
+    }
     let has_ended = |it: &Migration| matches!(it.phase(), Phase::Exported | Phase::ExportStopped);
     let status = status::wait(target, status, has_ended).await?;
     let is_done = status.migration.as_ref().is_some_and(|it| it.phase() == Phase::Exported);

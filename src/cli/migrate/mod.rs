@@ -10,7 +10,6 @@ mod status;
 mod verify;
 
 use super::Outcome;
-use super::task_queue::Scope;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
@@ -23,12 +22,13 @@ pub(super) enum Command {
     Start(start::Args),
     /// Show the progress of migrations and exports, and any blockers.
     Status(status::Args),
-    /// Compare the history of every copied run with Temporal's. A run that differs is copied again.
-    Verify(Scope),
+    /// Compare every run with its copy. A run that differs or is missing is copied again.
+    Verify(verify::Args),
     /// Make this cluster the owner of the namespace. Calls pause briefly, and this cluster then serves them.
     ///
     /// All clients and workers must use this cluster's address by now. If the pause would be too long, the cutover is
-    /// aborted, and Temporal keeps the namespace.
+    /// aborted, and Temporal keeps the namespace. Otherwise the namespace is locked in Temporal, which then starts no
+    /// more workflows in it.
     Cutover(cutover::Args),
     /// Abort a migration before its cutover, or an export before it completes.
     ///
@@ -49,7 +49,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Plan(flags) => plan::run(flags).await,
             Command::Start(args) => start::run(args).await,
             Command::Status(args) => status::run(args).await,
-            Command::Verify(scope) => verify::run(scope).await,
+            Command::Verify(args) => verify::run(args).await,
             Command::Cutover(args) => cutover::run(args).await,
             Command::Abort(args) => abort::run(args).await,
             Command::Export(args) => export::run(args).await,

@@ -7,14 +7,15 @@ use anyhow::anyhow;
 use bristlecone_migrate::plan::{self, Findings, Options, Plan, Runs};
 use bristlecone_migrate::source::Error;
 use bristlecone_migrate::temporal::{Dialer, SystemDialer, check_connection};
+use bristlecone_storage::runtime::{Clock, SystemClock};
 use serde_json::json;
 use tonic::Code;
 
 use super::endpoint::TemporalFlags;
-use crate::Outcome;
 use crate::cluster::view::{period, size};
 use crate::cluster::{Output, table};
 use crate::output::{self, print_json, print_line};
+use crate::{Outcome, duration};
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -35,6 +36,9 @@ pub(crate) struct Flags {
     /// Read every history instead of a sample, and list every finding.
     #[arg(long)]
     thorough: bool,
+    /// Plan to move only those closed runs that have closed within this time, such as 7d [default: all].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    closed_within: Option<Duration>,
     /// Maximum calls per second to Temporal.
     #[arg(long, value_name = "RATE", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
@@ -54,6 +58,9 @@ pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
         public_only: flags.public_api,
         is_thorough: flags.thorough,
         rate: flags.rate,
+        closed_since: flags.closed_within.map_or(0, |within| {
+            SystemClock.wall().saturating_sub(i64::try_from(within.as_nanos()).unwrap_or(i64::MAX))
+        }),
     };
     let reported = Cell::new(Instant::now());
     let report = |plan: &Plan| {
@@ -100,8 +107,11 @@ fn print_table(options: &Options, plan: &Plan) {
     print_line(format_args!("Pause:     about {:.1}s, with {} busy runs", plan.pause.as_secs_f64(), plan.busy_runs));
     match &plan.export_blocker {
         Some(reason) => print_line(format_args!("Export:    not possible. {reason}")),
-        None => print_line("Export:    possible"),
+        None => {
+            print_line("Export:    Temporal accepts it. After the move, `migrate export --dry-run` checks the runs");
+        }
     }
+    print_line(format_args!("           With today's open runs, it would pause calls for {}", plan.export_pause));
     let is_sample = !options.is_thorough && plan.histories_read < plan.open.count + plan.closed.count;
     let hint = if is_sample { "; --thorough reads all" } else { "" };
     print_line(format_args!("Histories: {} checked{hint}", plan.histories_read));
@@ -111,7 +121,7 @@ fn print_table(options: &Options, plan: &Plan) {
         }
     }
     if !plan.is_blocked() {
-        print_line("\nThere are no blockers.");
+        print_line(if is_sample { "\nThere are no blockers in what was read." } else { "\nThere are no blockers." });
     }
 }
 
@@ -157,7 +167,11 @@ fn to_json(options: &Options, plan: &Plan) -> serde_json::Value {
         "search_attributes": plan.search_attributes,
         "copy_seconds": plan.copy_time.as_secs(),
         "pause_seconds": plan.pause.as_secs_f64(),
-        "way_back": { "is_open": plan.export_blocker.is_none(), "reason": plan.export_blocker },
+        "export": {
+            "blocker": plan.export_blocker,
+            "pause_seconds_min": plan.export_pause.shortest.as_secs_f64(),
+            "pause_seconds_max": plan.export_pause.longest.as_secs_f64(),
+        },
         "findings": findings,
         "finding_counts": counts,
     })

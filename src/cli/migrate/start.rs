@@ -6,9 +6,9 @@ use bristlecone_proto::migration::{Migration, Phase, StartMigrationRequest};
 
 use super::endpoint::TemporalFlags;
 use super::status;
-use crate::Outcome;
 use crate::cluster::client::{rpc_error, with_deadline};
 use crate::task_queue::Scope;
+use crate::{Outcome, duration};
 
 /// The node first checks the namespace in Temporal.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,6 +26,13 @@ pub(crate) struct Args {
     /// since a cutover are lost.
     #[arg(long)]
     after_restore: bool,
+    /// Move only those closed runs that have closed within this time, such as 7d. All open runs move [default: all].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    closed_within: Option<Duration>,
+    /// Start although the namespace was cut over before. Temporal lacks everything since then, and the cluster that
+    /// took it must no longer run it.
+    #[arg(long)]
+    take_over: bool,
     /// Wait until everything has been copied once.
     #[arg(long)]
     wait: bool,
@@ -43,6 +50,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         rate: args.rate.unwrap_or(0),
         public_api: args.public_api,
         after_restore: args.after_restore,
+        closed_within: args.closed_within.map(TryInto::try_into).transpose()?,
+        take_over: args.take_over,
     };
     let mut admin = target.connect(TIMEOUT).await?;
     let mut status = admin.start_migration(with_deadline(request, TIMEOUT)).await.map_err(rpc_error)?.into_inner();

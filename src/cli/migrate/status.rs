@@ -6,9 +6,7 @@ use anyhow::{Context, bail, ensure};
 use bristlecone_backup::format_time;
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos};
 use bristlecone_proto::migration::finding::Kind;
-use bristlecone_proto::migration::{
-    Cutover, Finding, ListMigrationsRequest, Migration, MigrationStatus, Phase, Verification,
-};
+use bristlecone_proto::migration::{Cutover, Finding, ListMigrationsRequest, Migration, MigrationStatus, Verification};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -53,8 +51,20 @@ pub(super) async fn wait(
     // Dropping the bar clears it.
     let bar = ProgressBar::new(0).with_style(style);
     let (mut last_healthy, mut known) = (Instant::now(), status.migration.clone().unwrap_or_default());
-    let mut reported = String::new();
+    let (mut reported, mut has_named_worker) = (String::new(), false);
     while !is_done(&known) {
+        let awaits_workers =
+            known.cutover.as_ref().is_some_and(|it| it.finished.is_none() && !it.ignores_direct_workers);
+        if let Some(worker) = known.findings.iter().find(|it| it.kind() == Kind::DirectWorker && awaits_workers)
+            && !std::mem::replace(&mut has_named_worker, true)
+        {
+            let subject = worker.subject.escape_debug();
+            bar.suspend(|| {
+                output::note(format_args!(
+                    "{subject} has polled Temporal; waiting up to 70s to see whether it has stopped"
+                ));
+            });
+        }
         sleep(POLL_INTERVAL).await;
         let problem = match fetch(target, &status.namespace).await {
             Ok(mut found) => {
@@ -99,7 +109,25 @@ pub(super) fn print(output: Output, migrations: &[MigrationStatus]) {
     }
 }
 
-async fn fetch(target: &Target, namespace: &str) -> anyhow::Result<Vec<MigrationStatus>> {
+/// Prints the result of an export's dry run.
+pub(super) fn print_dry_run(output: Output, status: MigrationStatus) -> Outcome {
+    let findings = status.migration.unwrap_or_default().findings;
+    let is_blocked = findings.iter().any(|finding| finding.kind() == Kind::Refused);
+    match output {
+        Output::Json => print_json(&json!({ "namespace": status.namespace, "findings": findings_json(&findings) })),
+        Output::Table => {
+            let verdict = if is_blocked { "cannot be exported now" } else { "has no blockers" };
+            print_line(format_args!("Namespace {} {verdict}. {}", status.namespace, status.summary));
+            for finding in &findings {
+                print_line(line(labels(finding).1, &format!("{}: {}", finding.subject, finding.message)));
+            }
+        }
+    }
+    if is_blocked { Outcome::Unhealthy } else { Outcome::Done }
+}
+
+/// Returns the migration of a namespace, or all if the name is empty.
+pub(super) async fn fetch(target: &Target, namespace: &str) -> anyhow::Result<Vec<MigrationStatus>> {
     let request = ListMigrationsRequest { namespace: namespace.to_owned() };
     let response = target.connect(REQUEST_TIMEOUT).await?.list_migrations(request).await.map_err(rpc_error)?;
     Ok(response.into_inner().migrations)
@@ -109,10 +137,7 @@ fn to_text(status: &MigrationStatus) -> String {
     let migration = status.migration.clone().unwrap_or_default();
     let mut lines = vec![format!("Namespace {}: {}", status.namespace, migration.phase().label())];
     lines.push(status.summary.clone());
-    let mut add = |label: &str, text: String| {
-        // The text may quote workflow ids and identities, which must not control the terminal.
-        lines.push(format!("  {label:<15}{}", text.replace(char::is_control, " ")));
-    };
+    let mut add = |label: &str, text: String| lines.push(line(label, &text));
     if let Some(progress) = &migration.progress {
         let (copied, total) = (HumanCount(progress.runs_copied), HumanCount(progress.runs_total));
         add("Runs", format!("{copied} of {total} ({} transferred)", HumanBytes(progress.bytes_copied)));
@@ -131,10 +156,7 @@ fn to_text(status: &MigrationStatus) -> String {
         add("Cutover", describe_cutover(cutover));
     }
     for finding in &migration.findings {
-        let is_cut_over = matches!(migration.phase(), Phase::Watching | Phase::Completed);
-        let is_lost = is_cut_over && finding.kind() == Kind::DirectWriter;
-        let remedy = if is_lost { "; this cluster lacks that write, so repeat it here" } else { "" };
-        add(labels(finding).1, format!("{}: {}{remedy}", finding.subject, finding.message));
+        add(labels(finding).1, format!("{}: {}", finding.subject, finding.message));
     }
     lines.join("\n")
 }
@@ -160,10 +182,6 @@ fn to_json(status: &MigrationStatus) -> Value {
     let migration = status.migration.clone().unwrap_or_default();
     let progress = migration.progress.clone().unwrap_or_default();
     let text = |time: Option<prost_types::Timestamp>| time.map(|time| time.to_string());
-    let findings = migration
-        .findings
-        .iter()
-        .map(|it| json!({ "kind": labels(it).0, "subject": it.subject, "message": it.message, "time": text(it.time) }));
     let verification = migration.verification.as_ref().map(|it| {
         json!({
             "finished": text(it.finished),
@@ -195,10 +213,23 @@ fn to_json(status: &MigrationStatus) -> Value {
         "backlog": progress.backlog,
         "first_pass_done": progress.is_first_pass_done,
         "error": progress.error,
-        "findings": findings.collect::<Vec<_>>(),
+        "findings": findings_json(&migration.findings),
         "verification": verification,
         "cutover": cutover,
     })
+}
+
+fn findings_json(findings: &[Finding]) -> Value {
+    let time = |it: &Finding| it.time.map(|time| time.to_string());
+    findings
+        .iter()
+        .map(|it| json!({ "kind": labels(it).0, "subject": it.subject, "message": it.message, "time": time(it) }))
+        .collect()
+}
+
+/// The text may quote workflow ids and identities, which must not control the terminal.
+fn line(label: &str, text: &str) -> String {
+    format!("  {label:<15}{}", text.replace(char::is_control, " "))
 }
 
 /// Returns the names of a finding's kind in JSON and in text.
@@ -206,6 +237,7 @@ fn labels(finding: &Finding) -> (&'static str, &'static str) {
     match finding.kind() {
         Kind::Refused => ("refused", "Blocker"),
         Kind::DirectWriter => ("direct-writer", "Direct writer"),
+        Kind::DirectWorker => ("direct-worker", "Direct worker"),
         Kind::Difference => ("difference", "Difference"),
         Kind::Note | Kind::Unspecified => ("note", "Note"),
     }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::Meta;
 
-/// The fingerprints in each of the two generations. Together they take about 4 MiB.
+/// The fingerprints in each generation. They take about 2 MiB.
 const WRITERS_MAX: usize = 100_000;
 
 /// The number of calls in flight, by namespace id and by whether they are polls. No count is 0.
@@ -26,6 +26,8 @@ pub struct Forwarded {
     in_flight: watch::Sender<Counts>,
     /// The newer generation comes first.
     writers: Arc<Mutex<[Generation; 2]>>,
+    /// The same for polls. They are kept apart, because they must be remembered for minutes however many writes pass.
+    pollers: Arc<Mutex<[Generation; 2]>>,
 }
 
 /// Counts a call as in flight until it is dropped.
@@ -44,8 +46,8 @@ struct Generation {
 
 impl Forwarded {
     pub(super) fn new() -> Self {
-        let writers = Arc::new(Mutex::new([Generation::new(), Generation::new()]));
-        Self { in_flight: watch::Sender::new(Counts::new()), writers }
+        let generations = || Arc::new(Mutex::new([Generation::new(), Generation::new()]));
+        Self { in_flight: watch::Sender::new(Counts::new()), writers: generations(), pollers: generations() }
     }
 
     /// Counts a write or a poll. Call this before reading the phase that allows forwarding it.
@@ -58,11 +60,14 @@ impl Forwarded {
     /// Remembers the fingerprints of a write. Call this before forwarding it.
     pub fn note(&self, fingerprints: Vec<u64>) {
         let mut generations = self.writers.lock();
-        let [newer, older] = &mut *generations;
-        if newer.writers.len() >= WRITERS_MAX {
-            *older = std::mem::replace(newer, Generation::new());
+        for fingerprint in fingerprints {
+            remember(&mut generations, fingerprint);
         }
-        newer.writers.extend(fingerprints);
+    }
+
+    /// Remembers a fingerprint of a poll, and returns whether it is new. Call this before forwarding the poll.
+    pub fn note_poll(&self, fingerprint: u64) -> bool {
+        remember(&mut self.pollers.lock(), fingerprint)
     }
 }
 
@@ -78,9 +83,9 @@ impl Meta {
             let mut counts = self.forwarded().in_flight.subscribe();
             drop(tokio::time::timeout_at(deadline, counts.wait_for(|counts| !counts.keys().any(is_awaited))).await);
         }
-        let generations = self.forwarded().writers.lock();
-        let [newer, older] = &*generations;
-        writers.retain(|writer| newer.writers.contains(writer) || older.writers.contains(writer));
+        let (generations, pollers) = (self.forwarded().writers.lock(), self.forwarded().pollers.lock());
+        writers.retain(|writer| generations.iter().chain(&*pollers).any(|it| it.writers.contains(writer)));
+        let [_, older] = &*generations;
         MigrationProxyReply { writers, memory_ms: u64::try_from(older.began.elapsed().as_millis()).unwrap_or(u64::MAX) }
     }
 }
@@ -100,4 +105,11 @@ impl Drop for ForwardedCall {
             }
         });
     }
+}
+
+fn remember([newer, older]: &mut [Generation; 2], fingerprint: u64) -> bool {
+    if newer.writers.len() >= WRITERS_MAX {
+        *older = std::mem::replace(newer, Generation::new());
+    }
+    newer.writers.insert(fingerprint) && !older.writers.contains(&fingerprint)
 }

@@ -253,7 +253,8 @@ fn first_attempt(
         attempt: earlier.map_or(0, |earlier| earlier.attempt) + 1,
         started: Some(timestamp(now)),
         changed: Some(timestamp(now)),
-        has_paused_schedules: earlier.is_some_and(|earlier| earlier.has_paused_schedules),
+        has_paused_schedules: wanted.has_paused_schedules
+            || earlier.is_some_and(|earlier| earlier.has_paused_schedules),
         takeover_time: earlier.map_or(0, |earlier| earlier.takeover_time),
         ..wanted
     }))
@@ -289,7 +290,7 @@ fn stop_forwarding(
 fn edit(migration: &mut Migration, attempt: u64, kind: Kind, now: UnixNanos) -> Result<(), Rejection> {
     match kind {
         Kind::RequestVerification(_) => request_verification(migration)?,
-        Kind::RequestCutover(wanted) => request_cutover(migration, &wanted)?,
+        Kind::RequestCutover(wanted) => request_cutover(migration, wanted, now)?,
         Kind::Abort(_) => abort(migration, now)?,
         Kind::Advance(step) => advance(migration, attempt, step, now)?,
         _ if attempt != migration.attempt => return Err(superseded()),
@@ -320,18 +321,38 @@ fn request_verification(migration: &mut Migration) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn request_cutover(migration: &mut Migration, wanted: &Cutover) -> Result<(), Rejection> {
+fn request_cutover(migration: &mut Migration, wanted: Cutover, now: UnixNanos) -> Result<(), Rejection> {
     if matches!(migration.phase(), Phase::Watching | Phase::Completed) {
         return Ok(());
+    }
+    let wanted = Cutover { number: migration.cutover.as_ref().map_or(0, |last| last.number) + 1, ..wanted };
+    if wanted.is_without_temporal {
+        return seal_without_temporal(migration, wanted, now);
     }
     if !migration.phase().is_importing() {
         return Err(wrong_phase(migration, "cut over"));
     }
     if migration.cutover.as_ref().is_none_or(|last| last.finished.is_some()) {
-        let number = migration.cutover.as_ref().map_or(0, |last| last.number) + 1;
-        let Cutover { pause_max, quiet, watch, .. } = *wanted;
-        migration.cutover = Some(Cutover { number, pause_max, quiet, watch, ..Cutover::default() });
+        migration.cutover = Some(wanted);
     }
+    Ok(())
+}
+
+/// Begins a cutover that copies nothing more, because Temporal is lost.
+fn seal_without_temporal(migration: &mut Migration, wanted: Cutover, now: UnixNanos) -> Result<(), Rejection> {
+    let is_failing = migration.progress.as_ref().is_some_and(|progress| !progress.error.is_empty());
+    match migration.phase() {
+        Phase::Sealed if migration.is_without_temporal() => return Ok(()),
+        Phase::Copying if !is_failing => {
+            return Err(reply::failed_precondition("Temporal responds; run a normal cutover, which loses nothing"));
+        }
+        // A backup of an aborted migration has no progress, and at most a part of the copy.
+        Phase::Copying | Phase::Suspended if migration.progress.is_some() => {}
+        _ => return Err(wrong_phase(migration, "cut over")),
+    }
+    migration.attempt += 1;
+    migration.cutover = Some(Cutover { attempts: 1, paused: Some(timestamp(now)), ..wanted });
+    enter(migration, Phase::Sealed, now);
     Ok(())
 }
 
@@ -484,5 +505,17 @@ mod tests {
             assert!(!has_remote_work(&migration) && !migration.phase().is_remote(), "{phase:?}");
             assert_eq!(migration.phase().is_held(), phase.is_held() || phase.is_exporting(), "{phase:?}");
         }
+    }
+
+    #[test]
+    fn only_a_copy_whose_source_is_lost_is_served_as_it_is() {
+        let outcome = |phase: Phase, error: &str| {
+            let mut migration = Migration { phase: phase.into(), ..Migration::default() };
+            migration.progress.get_or_insert_default().error = error.into();
+            let wanted = Cutover { is_without_temporal: true, ..Cutover::default() };
+            edit(&mut migration, 0, Kind::RequestCutover(wanted), 0).ok().map(|()| migration.phase())
+        };
+        assert_eq!([outcome(Phase::Suspended, ""), outcome(Phase::Copying, "down")], [Some(Phase::Sealed); 2]);
+        assert_eq!([outcome(Phase::Copying, ""), outcome(Phase::Discarding, "down")], [None; 2]);
     }
 }

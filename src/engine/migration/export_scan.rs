@@ -10,12 +10,13 @@ use std::ops::{ControlFlow, Range};
 
 use bristlecone_machine::Run;
 use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::{duration_nanos, nanos};
+use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos};
 use bristlecone_proto::entity::{EntityId, SlotRange};
 use bristlecone_proto::node::scan_runs::{Cursor, Part};
 use bristlecone_proto::node::scanned_runs::blocker::Kind;
 use bristlecone_proto::node::scanned_runs::{self, Blocker};
 use bristlecone_proto::node::{ScanRuns, ScannedRuns, request, response};
+use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
 use bristlecone_proto::temporal::api::common::v1::callback::Variant;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::{EntityKind, Message, record};
@@ -38,6 +39,10 @@ const BLOCKERS_PER_KIND: usize = 5;
 /// Temporal's default limits, above which it terminates a run.
 const TEMPORAL_EVENTS_MAX: i64 = 50 << 10;
 const TEMPORAL_HISTORY_BYTES_MAX: i64 = 50 << 20;
+/// The activity that runs for as long as a session of the Go SDK is open.
+const SESSION_ACTIVITY_TYPE: &str = "internalSessionCreationActivity";
+/// An activity must start while half of its timeout is left, or this many nanoseconds if that is less.
+const START_MARGIN_MAX: i64 = 30_000 * NANOS_PER_MS;
 /// The start of the workflow types of batch jobs.
 pub const BATCH_JOB_TYPE: &str = "temporal-sys-batch-workflow";
 
@@ -46,6 +51,7 @@ struct Scan<'a> {
     rows: &'a dyn Read,
     slot: Slot,
     namespace_id: &'a str,
+    search_attributes: &'a [String],
 }
 
 impl MigrationScanner {
@@ -61,6 +67,7 @@ impl MigrationScanner {
         cursors: &BTreeMap<u32, Cursor>,
         deadline: Instant,
     ) -> Result<ScannedRuns> {
+        let namespace = self.router.meta().namespace_by_id(namespace_id).filter(|_| part == Part::Blockers).cloned();
         let mut all = ScannedRuns::default();
         let take = |of_shard: ScannedRuns| -> Result<()> {
             all.runs.extend(of_shard.runs);
@@ -75,6 +82,11 @@ impl MigrationScanner {
                 slots: Some(slots::to_message(&asked)),
                 part: part.into(),
                 cursors: cursors.map(|(slot, cursor)| (*slot, cursor.clone())).collect(),
+                search_attributes: namespace
+                    .iter()
+                    .flat_map(|it| it.record.search_attributes.keys())
+                    .cloned()
+                    .collect(),
             };
             self.scan_shard(asked.start, scan, deadline)
         };
@@ -120,7 +132,8 @@ fn scan_slots(rows: &dyn Read, owned: Range<Slot>, request: &ScanRuns) -> std::r
     let mut found = ScannedRuns { slots: Some(slots::to_message(&owned)), ..ScannedRuns::default() };
     let (mut bytes, beginning) = (0, Cursor::default());
     for slot in owned {
-        let scan = Scan { rows, slot, namespace_id: &request.namespace_id };
+        let scan =
+            Scan { rows, slot, namespace_id: &request.namespace_id, search_attributes: &request.search_attributes };
         if request.part() == Part::Blockers {
             scan.find_blockers(&mut found.blockers)?;
             continue;
@@ -177,6 +190,9 @@ impl Scan<'_> {
         } else if listed.close_time.is_some() {
             let head = loader::head(self.rows, self.slot, &run_id)?.ok_or_else(|| unreadable(&id, "no head"))?;
             (scanned.next_event_id, scanned.skips_time) = (head.next_event_id, head.time_skipping.is_some());
+            scanned.restored_time = head.restored_time;
+            scanned.lacks_current_run =
+                loader::record(self.rows, self.slot, &id)?.is_none_or(|it| it.current_run_id.is_empty());
         } else {
             let run = self.load(&id, &run_id)?;
             scanned.next_event_id = run.head.next_event_id;
@@ -187,21 +203,18 @@ impl Scan<'_> {
     }
 
     fn find_blockers(&self, found: &mut Vec<Blocker>) -> std::result::Result<(), LoadError> {
-        let mut add = |kind: Kind, encoded_id: &str| {
-            let same = || found.iter().filter(|known| known.kind() == kind);
-            if same().count() < BLOCKERS_PER_KIND && same().all(|known| known.encoded_id != encoded_id) {
-                found.push(Blocker { kind: kind.into(), encoded_id: encoded_id.to_owned() });
-            }
-        };
-        let Self { rows, slot, namespace_id } = *self;
+        let mut add = |kind: Kind, encoded_id: &str, time: i64| add_blocker(found, kind, encoded_id, time);
+        let Self { rows, slot, namespace_id, .. } = *self;
         let waiting = [keys::outbox_of_namespace(slot, namespace_id), keys::calls_of_namespace(slot, namespace_id)];
         for range in waiting.into_iter().chain([keys::quarantined(slot)]) {
             rows.scan(&range, Direction::Forward, &mut |key, _| {
                 match Key::parse(key) {
-                    Ok((_, Key::Outbox { workflow, .. })) => add(Kind::Message, &workflow),
-                    Ok((_, Key::Call { workflow, .. })) => add(Kind::Callback, &workflow),
+                    Ok((_, Key::Outbox { workflow, sequence, .. })) => {
+                        add(Kind::Message, &workflow, sequence.cast_signed());
+                    }
+                    Ok((_, Key::Call { workflow, .. })) => add(Kind::Callback, &workflow, 0),
                     Ok((_, Key::Quarantine { namespace, workflow })) if namespace == Id::new(namespace_id) => {
-                        add(Kind::Quarantine, &workflow);
+                        add(Kind::Quarantine, &workflow, 0);
                     }
                     _ => {}
                 }
@@ -215,27 +228,59 @@ impl Scan<'_> {
                 return Ok(());
             }
             for (time, run_id) in page {
-                let (id, _) = self.listing(&run_id)?;
-                self.blockers_of(&id, &run_id)?.into_iter().for_each(|kind| add(kind, &id.encoded_id));
+                let (id, listed) = self.listing(&run_id)?;
+                for (kind, time) in self.blockers_of(&id, &listed)? {
+                    add(kind, &id.encoded_id, time);
+                }
                 cursor.advance(time, run_id);
             }
         }
     }
 
-    fn blockers_of(&self, id: &EntityId, run_id: &str) -> std::result::Result<Vec<Kind>, LoadError> {
-        Ok(match id.kind() {
-            EntityKind::Activity | EntityKind::NexusOperation => vec![Kind::Standalone],
+    /// Returns the blockers of an open run or a schedule, each with its `Blocker.time`.
+    fn blockers_of(
+        &self,
+        id: &EntityId,
+        listed: &record::Visibility,
+    ) -> std::result::Result<Vec<(Kind, i64)>, LoadError> {
+        let (mut kinds, mut timed) = (Vec::new(), Vec::new());
+        let mut has_removed_attribute = self.has_removed_attribute(listed.search_attributes.as_ref());
+        match id.kind() {
+            EntityKind::Activity | EntityKind::NexusOperation => kinds.push(Kind::Standalone),
             EntityKind::Schedule => {
-                let schedule = loader::entity(self.rows, self.slot, id)?.schedule;
-                Vec::from_iter(schedule.filter(|it| it.head.time_skipping.is_some()).map(|_| Kind::TimeSkipping))
+                let Some(schedule) = loader::entity(self.rows, self.slot, id)?.schedule else { return Ok(timed) };
+                let jitter = duration_nanos(schedule.definition.spec.as_ref().and_then(|spec| spec.jitter.as_ref()));
+                let is_paused = schedule.head.state.as_ref().is_some_and(|state| state.paused);
+                kinds.extend(schedule.head.time_skipping.is_some().then_some(Kind::TimeSkipping));
+                kinds.extend((jitter > 0 && !is_paused).then_some(Kind::ScheduleWithJitter));
+                has_removed_attribute = self.has_removed_attribute(schedule.definition.search_attributes.as_ref());
             }
             EntityKind::Workflow => {
-                let run = self.load(id, run_id)?;
-                let mut kinds = blockers_of_run(&run, self.namespace_id);
+                let run = self.load(id, &listed.run_id)?;
+                kinds = blockers_of_run(&run, self.namespace_id);
                 kinds.extend(self.has_inherited_child(&run)?.then_some(Kind::InheritedChild));
-                kinds
+                has_removed_attribute |= self.has_removed_attribute(run.started.search_attributes.as_ref());
+                timed.extend(run.activities.iter().filter_map(|(_, activity)| start_deadline(activity)));
+                let started =
+                    run.activities.iter().filter_map(|(_, activity)| activity.started_time.as_ref().map(nanos));
+                timed.extend(started.min().map(|time| (Kind::RunningActivity, time)));
+                // A retry has no events, and SDKs let it time out if it fails again. Temporal makes the next one.
+                let is_retry = run.head.workflow_task.as_ref().is_some_and(|task| task.attempt > 1);
+                if (run.has_started_task() && !is_retry) || !run.buffered.is_empty() {
+                    // This time stays the same while a worker renews the task for a local activity.
+                    let first =
+                        run.head.workflow_task.as_ref().and_then(|it| it.original_scheduled_time.or(it.scheduled_time));
+                    timed.push((Kind::RunningWorkflowTask, first.as_ref().map_or(0, nanos)));
+                }
             }
-        })
+        }
+        kinds.extend(has_removed_attribute.then_some(Kind::RemovedAttribute));
+        Ok(kinds.into_iter().map(|kind| (kind, 0)).chain(timed).collect())
+    }
+
+    fn has_removed_attribute(&self, attributes: Option<&SearchAttributes>) -> bool {
+        let is_known = |name: &String| self.search_attributes.contains(name) || bristlecone_query::is_reserved(name);
+        attributes.is_some_and(|it| !it.indexed_fields.keys().all(is_known))
     }
 
     /// Returns whether a run waits for a child from before a reset. That child reports to the run that was reset, and
@@ -268,6 +313,29 @@ impl Scan<'_> {
     }
 }
 
+/// Keeps the few blockers of each kind that have the lowest times, and one for each entity.
+fn add_blocker(found: &mut Vec<Blocker>, kind: Kind, encoded_id: &str, time: i64) {
+    let new = || Blocker { kind: kind.into(), encoded_id: encoded_id.to_owned(), time };
+    let is_full = found.iter().filter(|known| known.kind() == kind).count() >= BLOCKERS_PER_KIND;
+    let rivals = found.iter_mut().filter(|known| known.kind() == kind && (is_full || known.encoded_id == encoded_id));
+    match rivals.max_by_key(|known| (known.encoded_id == encoded_id, known.time)) {
+        Some(rival) if time < rival.time => *rival = new(),
+        Some(_) => {}
+        None => found.push(new()),
+    }
+}
+
+/// Returns by when the activity's next attempt must start, if it has a timeout that is not retried. Temporal measures
+/// both of those from the scheduled event.
+fn start_deadline(activity: &record::Activity) -> Option<(Kind, i64)> {
+    let timeouts = [activity.schedule_to_start_timeout, activity.schedule_to_close_timeout];
+    let timeout = timeouts.iter().map(|it| duration_nanos(it.as_ref())).filter(|timeout| *timeout > 0).min()?;
+    let scheduled = nanos(&activity.first_scheduled_time.or(activity.scheduled_time)?);
+    let is_running = activity.started_time.is_some();
+    let kind = if is_running { Kind::RunningActivityDeadline } else { Kind::WaitingActivityDeadline };
+    Some((kind, scheduled.saturating_add(timeout - (timeout / 2).min(START_MARGIN_MAX))))
+}
+
 fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
     let is_other = |id: &String| !id.is_empty() && id != namespace_id;
     // Such a callback leads to a Nexus caller in this cluster, which Temporal cannot find.
@@ -288,9 +356,9 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
     let activities = || run.activities.iter().map(|(_, activity)| activity);
     let is_large = run.head.next_event_id > TEMPORAL_EVENTS_MAX || run.head.history_size > TEMPORAL_HISTORY_BYTES_MAX;
     let checks = [
-        (Kind::RunningActivity, activities().any(|activity| activity.started_time.is_some())),
         (Kind::NexusOperation, !run.nexus_operations.is_empty()),
-        (Kind::RunningWorkflowTask, run.has_started_task() || !run.buffered.is_empty()),
+        (Kind::Session, activities().any(|it| it.started_time.is_some() && it.activity_type == SESSION_ACTIVITY_TYPE)),
+        (Kind::Cron, !run.started.cron_schedule.is_empty()),
         (Kind::BatchJob, run.started.workflow_type.as_ref().is_some_and(|it| it.name.starts_with(BATCH_JOB_TYPE))),
         (Kind::TimeSkipping, run.head.time_skipping.is_some()),
         (Kind::OtherNamespace, has_local_caller || has_relative_elsewhere),

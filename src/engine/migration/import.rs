@@ -56,13 +56,18 @@ impl Router {
         self.call(entity, marker, deadline).await
     }
 
-    /// Reports that an entity has been copied as of its dirty marker's `counter`. Returns whether the marker remains,
+    /// Reports that an entity has been copied as of a counter of its dirty marker. Returns whether the marker remains,
     /// because the entity was marked dirty again or its copy is unsettled.
     ///
     /// # Errors
     /// As [`Router::call`].
-    pub async fn clear_dirty_marker(&self, entity: &EntityId, counter: u64, deadline: Instant) -> Result<bool> {
-        self.call(entity, ClearDirtyMarker { counter }, deadline).await
+    pub async fn clear_dirty_marker(
+        &self,
+        entity: &EntityId,
+        copied: ClearDirtyMarker,
+        deadline: Instant,
+    ) -> Result<bool> {
+        self.call(entity, copied, deadline).await
     }
 
     /// Returns what an entity has of a run, or of its current run if `run_id` is empty.

@@ -5,8 +5,13 @@
 //! counter, reads the source, imports what it has read, and clears the marker with that counter. The marker stays if
 //! its counter has changed, or if the copy is unsettled. So an entity without a marker has every change for which one
 //! was ever added.
+//!
+//! Adding a marker never fails, because a client's call depends on it. A full marker drops the runs that were named
+//! longest ago, which the source's listings have by then.
 
-use bristlecone_proto::entity::{AddDirtyMarker, Rejection, Reply, reply::Kind};
+use alloc::string::String;
+
+use bristlecone_proto::entity::{AddDirtyMarker, ClearDirtyMarker, Rejection, Reply, reply::Kind};
 use bristlecone_proto::record::DirtyMarker;
 
 use super::outdated;
@@ -14,10 +19,8 @@ use crate::entity::draft::Draft;
 use crate::entity::ids;
 use crate::{Step, reply};
 
-/// Maximum number of runs that a marker names. The copier has a lower limit than the migration proxy, because it can
-/// retry without harm.
+/// Maximum number of runs that a marker names.
 const RUNS_MAX: usize = 1_024;
-const COPIER_RUNS_MAX: usize = 256;
 
 /// Handles `AddDirtyMarker`.
 pub(crate) fn add(mut draft: Draft<'_>, input: &AddDirtyMarker) -> Step {
@@ -28,23 +31,21 @@ pub(crate) fn add(mut draft: Draft<'_>, input: &AddDirtyMarker) -> Step {
     let marker =
         record.dirty_marker.get_or_insert_with(|| DirtyMarker { floor: counter, ..DirtyMarker::default() }.into());
     marker.counter = counter;
-    let before = marker.runs.len();
-    // A client may send any run id, but only a UUID can name a run at the source.
-    marker.runs.extend(input.run_ids.iter().filter(|id| ids::is_uuid(id)).map(|id| (id.clone(), counter)));
-    if marker.runs.len() > before.max(if input.is_from_proxy { RUNS_MAX } else { COPIER_RUNS_MAX }) {
-        return draft.reject(reply::busy_workflow("too many runs of this workflow are waiting to be copied"));
-    }
+    name_runs(marker, &input.run_ids, counter);
     draft.finish(answer(true))
 }
 
 /// Handles `ClearDirtyMarker`.
-pub(crate) fn clear(mut draft: Draft<'_>, counter: u64) -> Step {
+pub(crate) fn clear(mut draft: Draft<'_>, input: &ClearDirtyMarker) -> Step {
     let Some(mut marker) = draft.record().and_then(|record| record.dirty_marker.clone()) else {
         return draft.unchanged(answer(false));
     };
     let is_unsettled = draft.entity().current().is_some_and(|run| run.head.is_unsettled);
-    let remains = marker.counter != counter || is_unsettled;
-    marker.runs.retain(|_, named_at| *named_at > counter);
+    let remains = marker.counter != input.counter || is_unsettled || input.is_partial;
+    // A run that was named later can have been dropped only if the marker is still full without the copied ones.
+    marker.runs.retain(|_, named_at| *named_at > input.counter);
+    marker.has_dropped_runs &= input.is_partial || marker.runs.len() >= RUNS_MAX;
+    name_runs(&mut marker, &input.remaining_run_ids, input.counter);
     draft.record_mut().dirty_marker = remains.then_some(marker);
     draft.finish(answer(remains))
 }
@@ -62,6 +63,35 @@ pub(super) fn admit_import(draft: &mut Draft<'_>, read: u64) -> Result<(), Rejec
     Ok(())
 }
 
+fn name_runs(marker: &mut DirtyMarker, run_ids: &[String], counter: u64) {
+    // A client may send any run id, but only a UUID can name a run at the source.
+    for id in run_ids.iter().filter(|id| ids::is_uuid(id)) {
+        let named_at = marker.runs.entry(id.clone()).or_default();
+        *named_at = counter.max(*named_at);
+        if marker.runs.len() > RUNS_MAX
+            && let Some(oldest) = marker.runs.iter().min_by_key(|(_, named_at)| **named_at).map(|(id, _)| id.clone())
+        {
+            marker.runs.remove(&oldest);
+            marker.has_dropped_runs = true;
+        }
+    }
+}
+
 fn answer(is_dirty: bool) -> Reply {
     reply::of(Kind::IsDirty(is_dirty))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_marker_drops_the_run_that_was_named_longest_ago() {
+        let (mut marker, id) = (DirtyMarker::default(), |n| alloc::format!("00000000-0000-4000-8000-{n:012}"));
+        for counter in 0..=RUNS_MAX as u64 {
+            assert!(!marker.has_dropped_runs);
+            name_runs(&mut marker, &[id(9_999 - counter)], counter);
+        }
+        assert!(marker.has_dropped_runs && marker.runs.len() == RUNS_MAX && !marker.runs.contains_key(&id(9_999)));
+    }
 }

@@ -7,6 +7,7 @@ use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
 use bristlecone_proto::{Message, record};
 
 use super::describe::{FutureTimes, future_times};
+use super::import::MOVE_DELAY_MAX;
 use super::{ActionTime, action, catchup_window, overlap, seed, spend, start_workflow, time_skipping, waiting};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
@@ -89,9 +90,10 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
     if !takes_actions(schedule) {
         // Times that pass while the schedule is paused are not caught up later.
         set_processed(draft, now);
+        end_cutover_delay(draft);
         return true;
     }
-    let window = catchup_window(schedule);
+    let (window, cutover_delay) = (catchup_window(schedule), schedule.head.cutover_delay);
     let updated = schedule.head.update_time.as_ref().map_or(i64::MIN, nanos);
     let processed = schedule.head.processed.as_ref().map_or(now, nanos);
     let mut search = spec.after(&seed, processed, *probes).until(now);
@@ -102,17 +104,30 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
         if next.actual < updated {
             continue;
         }
-        if now.saturating_sub(next.actual) > window {
-            record_miss(draft, Missed::Late);
-            continue;
+        let lateness = now.saturating_sub(next.actual);
+        match cutover_delay.filter(|_| lateness <= MOVE_DELAY_MAX) {
+            Some(delay) if delay.runs_in_turn => buffer(draft, next, ScheduleOverlapPolicy::BufferAll, false),
+            None if lateness > window => record_miss(draft, Missed::Late),
+            Some(_) | None => buffer(draft, next, ScheduleOverlapPolicy::Unspecified, false),
         }
-        buffer(draft, next, ScheduleOverlapPolicy::Unspecified, false);
     }
     if search.probes() > CHECKPOINT_PROBES {
         set_processed(draft, search.searched_until().min(now));
     }
     charge(draft, probes, search.probes());
-    taken < TIMES_MAX && !search.is_exhausted()
+    let is_caught_up = taken < TIMES_MAX && !search.is_exhausted();
+    if is_caught_up {
+        end_cutover_delay(draft);
+    }
+    is_caught_up
+}
+
+fn end_cutover_delay(draft: &mut Draft<'_>) {
+    if draft.entity().schedule.as_ref().is_some_and(|schedule| schedule.head.cutover_delay.is_some())
+        && let Some(schedule) = draft.schedule_mut()
+    {
+        schedule.head.cutover_delay = None;
+    }
 }
 
 /// Charges the `used` probes to the step and subtracts them from the budget that is `left`.

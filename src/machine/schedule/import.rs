@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! The import takes no action. It leaves the schedule due, and the first wake handles the times after `processed` as it
-//! would after an outage. So a time that passes during a cutover runs late, but once.
+//! would after an outage. A time that passes during a cutover runs late, but once, even after its catchup window.
 
 use alloc::format;
 use alloc::sync::Arc;
@@ -18,8 +18,11 @@ use super::{BUFFER_MAX, FIRST_CONFLICT_TOKEN, new_schedule, seed, spend};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
 use crate::reply;
-use crate::time::{UnixNanos, nanos, timestamp};
+use crate::time::{SECOND, UnixNanos, nanos, timestamp};
 
+/// The longest that a move between Temporal and this cluster delays a scheduled time, in nanoseconds. An older time was
+/// missed for another reason.
+pub const MOVE_DELAY_MAX: i64 = 900 * SECOND;
 /// Search budget for finding out whether a recent action ran at a time of the spec.
 const MATCH_PROBES: usize = 4_000;
 /// Imported counters are capped, so that incrementing them cannot overflow.
@@ -80,6 +83,7 @@ pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSch
         running: info.running_workflows.into_iter().map(running).collect(),
         buffered: imported.buffered.clone(),
         backfills: imported.backfills.clone(),
+        cutover_delay: imported.cutover_delay,
         // A workflow may have closed without its source's schedule having noticed.
         ask_running: true,
         ..record::ScheduleHead::default()

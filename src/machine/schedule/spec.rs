@@ -20,7 +20,6 @@ use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 
 use super::calendar::{Calendar, Scan, Times, YEARS};
-use crate::entity::ids;
 use crate::schedule::cron;
 use crate::time::{SECOND, UnixNanos, duration_nanos, nanos};
 
@@ -329,13 +328,13 @@ fn zone(spec: &ScheduleSpec) -> Result<TimeZone, String> {
     exact.ok_or_else(|| format!("unknown time zone {name}"))
 }
 
-/// Hashes the seed and the nominal time to 32 bits, deterministically.
+/// Hashes the seed and the nominal time, in Unix seconds, to 32 bits. The result equals Temporal's, so that a migration
+/// changes no scheduled time.
 fn hash(seed: &str, nominal: i64) -> u32 {
-    let mut x = ids::hash(nominal.to_be_bytes().into_iter().chain(seed.bytes()));
-    // splitmix64's finaliser
-    x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (x >> 32) as u32
+    const YEAR_1_TO_1970_SECONDS: i64 = 62_135_596_800;
+    // Go's binary form of a time: a version, the seconds since the year 1, the nanoseconds, and -1 for UTC.
+    let seconds = nominal.saturating_add(YEAR_1_TO_1970_SECONDS).to_be_bytes();
+    farmhash::fingerprint32(&[&[1], seconds.as_slice(), &[0; 4], &[0xff; 2], seed.as_bytes()].concat())
 }
 
 #[cfg(test)]

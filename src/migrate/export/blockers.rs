@@ -5,21 +5,110 @@ use std::time::Duration;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::migration::Options;
 pub(super) use bristlecone_proto::node::scanned_runs::Blocker;
-use bristlecone_proto::node::scanned_runs::blocker::Kind;
+pub(super) use bristlecone_proto::node::scanned_runs::blocker::Kind;
+use tokio::time::Instant;
 
 use super::{Error, Result};
 
 /// The most ids that a message names for one kind.
 const EXAMPLES_MAX: usize = 5;
+/// A run takes four calls, and by default a frontend of Temporal accepts 2,400 a second.
+const RUN_TIME_MIN: Duration = Duration::from_micros(4_000_000 / 2_400);
+/// What a run takes with a small database, such as that of Temporal's development server.
+const RUN_TIME_SLOW: Duration = Duration::from_millis(40);
+/// By default, Temporal accepts this many changes of deployments and task queues at once, and then one a second.
+const ROUTING_BURST: usize = 10;
+
+/// How long an export makes calls wait. Temporal's database decides where in this range.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ExpectedPause {
+    /// At Temporal's default rate limit.
+    pub shortest: Duration,
+    /// With a small database.
+    pub longest: Duration,
+}
+
+/// Since when each workflow task, message and running activity has been a blocker.
+#[derive(Debug, Default)]
+pub(super) struct Lasting(Vec<(Blocker, Instant)>);
 
 /// When a blocker ends by itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ends {
-    /// Within moments, once no task is dispatched.
+    /// Usually within moments, once no task is dispatched. [`Lasting`] finds the exceptions.
     Soon,
     /// When application code finishes.
     Later,
     Never,
+    /// It is a blocker only under a further condition, which has its own check.
+    Depends,
+}
+
+impl ExpectedPause {
+    /// Estimates the pause for these numbers of open runs, and of deployments and configured task queues.
+    pub(crate) fn of(open_runs: u64, routing_changes: usize) -> Self {
+        let runs = u32::try_from(open_runs).unwrap_or(u32::MAX);
+        let routing = Duration::from_secs(routing_changes.saturating_sub(ROUTING_BURST) as u64);
+        Self { shortest: RUN_TIME_MIN * runs, longest: Duration::from_secs(1) + routing.max(RUN_TIME_SLOW * runs) }
+    }
+}
+
+impl std::fmt::Display for ExpectedPause {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (shortest, longest) = (self.shortest.as_secs_f64(), self.longest.as_secs_f64());
+        write!(f, "{shortest:.1}s to {longest:.1}s, depending on Temporal's database")?;
+        if longest >= 10.0 {
+            write!(f, ". Calls fail after their timeout, which is 10s in the Go SDK")?;
+        }
+        Ok(())
+    }
+}
+
+impl Lasting {
+    /// Takes the blockers that a scan has found. Activities that may be restarted do not count.
+    pub fn update(&mut self, found: &[Blocker], options: Options, now: Instant) {
+        let since = |blocker| self.0.iter().find(|(known, _)| known == blocker).map_or(now, |(_, since)| *since);
+        let counts =
+            |kind| explain(kind).0 == Ends::Soon || (kind == Kind::RunningActivity && !options.restarts_activities);
+        let brief = found.iter().filter(|blocker| counts(blocker.kind()));
+        self.0 = brief.map(|blocker| (blocker.clone(), since(blocker))).collect();
+    }
+
+    /// Describes those that have existed since `time`, or longer.
+    pub fn describe_since(&self, time: Instant) -> Option<String> {
+        let old: Vec<Blocker> = self.0.iter().filter(|(_, since)| *since <= time).map(|(it, _)| it.clone()).collect();
+        describe(&old, |_| true)
+    }
+}
+
+/// Fails if withholding tasks would make an activity time out. At the Unix time `now`, in nanoseconds, the drain has at
+/// most `drain` left, and the pause at least `pause`. A running activity matters only if it is restarted.
+pub(super) fn check_deadlines(
+    found: &[Blocker],
+    options: Options,
+    now: i64,
+    drain: Duration,
+    pause: Duration,
+) -> Result<()> {
+    let after = |time: Duration| now.saturating_add(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
+    let is_late = |blocker: &&Blocker| {
+        (blocker.kind() == Kind::WaitingActivityDeadline && blocker.time <= after(pause))
+            || (blocker.kind() == Kind::RunningActivityDeadline
+                && options.restarts_activities
+                && blocker.time <= after(drain + pause))
+    };
+    let late: Vec<Blocker> = found.iter().filter(is_late).cloned().collect();
+    describe(&late, |_| true).map_or(Ok(()), |reasons| Err(Error::Permanent(reasons)))
+}
+
+/// Describes the blockers that the drain waits for, other than activities.
+pub(super) fn of_running_work(found: &[Blocker]) -> Option<String> {
+    describe(found, |kind| explain(kind).0 == Ends::Later && kind != Kind::RunningActivity)
+}
+
+/// Describes the schedules that cannot move if Temporal creates CHASM schedules.
+pub(super) fn of_jitter(found: &[Blocker]) -> Option<String> {
+    describe(found, |kind| kind == Kind::ScheduleWithJitter)
 }
 
 /// Fails if there are blockers that waiting does not remove, and names them all.
@@ -40,12 +129,11 @@ pub(super) fn of_drain(found: &[Blocker], options: Options, time_left: Duration)
 
 /// Describes the blockers that must end before open runs are copied.
 pub(super) fn of_open_runs(found: &[Blocker], options: Options) -> Option<String> {
-    describe(found, |kind| !is_restarted(kind, options))
+    describe(found, |kind| explain(kind).0 != Ends::Depends && !is_restarted(kind, options))
 }
 
-/// Fails if `count` open runs cannot be copied within `pause_max`, when each takes `run_time`.
-pub(super) fn check_copy_time(count: i64, run_time: Duration, pause_max: Duration) -> Result<()> {
-    let shortest = run_time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+/// Fails if `count` open runs, which take at least `shortest`, cannot be copied within `pause_max`.
+pub(super) fn check_copy_time(count: u64, shortest: Duration, pause_max: Duration) -> Result<()> {
     if shortest > pause_max {
         return Err(Error::Permanent(format!(
             "copying its {count} open runs takes at least {shortest:.1?}, during which calls wait; allow more than \
@@ -81,7 +169,9 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
         ),
         Kind::NexusOperation => (Ends::Later, "Nexus operations are pending", "let them finish, or cancel them"),
         Kind::Callback => (Ends::Later, "callbacks or Nexus calls have not been delivered", "check their destinations"),
-        Kind::RunningWorkflowTask => (Ends::Soon, "workflow tasks are running", "check their workers"),
+        Kind::RunningWorkflowTask => {
+            (Ends::Soon, "workflow tasks are running", "let their local activities finish, or check their workers")
+        }
         Kind::Message => (Ends::Soon, "messages to other workflows are in flight", "check their receivers"),
         Kind::Standalone => {
             (Ends::Never, "standalone activities or Nexus operations are open", "let them finish, or terminate them")
@@ -107,7 +197,35 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
         Kind::InheritedChild => (
             Ends::Never,
             "workflows wait for a child from before their reset, which would not report to them in Temporal",
-            "let those children finish",
+            "let those children finish. If one has closed already, reset its parent to before the child's start",
+        ),
+        Kind::Cron => (
+            Ends::Never,
+            "cron workflows are open, which Temporal would run twice after an import",
+            "terminate them, and start them again after the export",
+        ),
+        Kind::Session => (
+            Ends::Never,
+            "sessions are open, which cannot finish while activities are held back",
+            "let them finish first",
+        ),
+        Kind::RemovedAttribute => {
+            (Ends::Never, "a search attribute that was removed is still in use", "create it again")
+        }
+        Kind::WaitingActivityDeadline => (
+            Ends::Depends,
+            "activities would reach their schedule-to-start or schedule-to-close timeout while they are held back",
+            "let the long activities finish first, or export when those are not in use",
+        ),
+        Kind::RunningActivityDeadline => (
+            Ends::Depends,
+            "restarted activities would reach their schedule-to-start or schedule-to-close timeout",
+            "let them finish, without --restart-activities",
+        ),
+        Kind::ScheduleWithJitter => (
+            Ends::Depends,
+            "a schedule with jitter would skip its next time as a CHASM schedule",
+            "turn off history.enableCHASMSchedulerCreation in Temporal, or remove the jitter",
         ),
         Kind::Quarantine => (Ends::Never, "workflows are quarantined", "release or delete them"),
         Kind::Unspecified => (Ends::Never, "a newer node reports an unknown blocker", "finish the upgrade"),
@@ -121,7 +239,10 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn found(kinds: &[Kind]) -> Vec<Blocker> {
-        kinds.iter().map(|kind| Blocker { kind: (*kind).into(), encoded_id: "order".into() }).collect()
+        kinds
+            .iter()
+            .map(|kind| Blocker { kind: (*kind).into(), encoded_id: "order".into(), time: 10_000_000_000 })
+            .collect()
     }
 
     fn failure<T: std::fmt::Debug>(outcome: Result<T>) -> String {
@@ -154,12 +275,24 @@ mod tests {
             failure(of_drain(&mixed, Options::default(), SECOND)),
             r#"workflows are paused, which Temporal cannot import, for example in "order"; unpause them"#
         );
-        assert!(check_permanent(&[Blocker { kind: i32::MAX, encoded_id: String::new() }]).is_err());
+        assert!(check_permanent(&[Blocker { kind: i32::MAX, ..Blocker::default() }]).is_err());
     }
 
     #[test]
     fn open_runs_must_fit_into_the_pause() {
-        assert!(check_copy_time(60, SECOND, 60 * SECOND).is_ok());
-        assert!(failure(check_copy_time(61, SECOND, 60 * SECOND)).contains("61 open runs"));
+        assert!(check_copy_time(60, 60 * SECOND, 60 * SECOND).is_ok());
+        assert!(failure(check_copy_time(61, 61 * SECOND, 60 * SECOND)).contains("61 open runs"));
+    }
+
+    #[test]
+    fn an_export_ends_before_an_activity_that_it_holds_back_times_out() {
+        let is_late = |kind, restarts_activities, drain: u32, pause: u32| {
+            let options = Options { restarts_activities, ..Options::default() };
+            check_deadlines(&found(&[kind]), options, 0, drain * SECOND, pause * SECOND).is_err()
+        };
+        let (waiting, running) = (Kind::WaitingActivityDeadline, Kind::RunningActivityDeadline);
+        assert!(is_late(waiting, false, 0, 10) && !is_late(waiting, false, 60, 9));
+        assert!(is_late(running, true, 5, 5) && !is_late(running, true, 5, 4) && !is_late(running, false, 60, 60));
+        assert_eq!(of_open_runs(&found(&[waiting, running]), Options::default()), None);
     }
 }

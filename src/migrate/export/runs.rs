@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 use bristlecone_engine::migration::RUNS_PER_SLOT;
 use bristlecone_engine::routing::EventOrder;
 use bristlecone_machine::reply::code;
-use bristlecone_machine::time::duration_nanos;
+use bristlecone_machine::time::{duration_nanos, nanos};
 use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::migration::Options;
 use bristlecone_proto::node::scan_runs::{Cursor, Part};
 use bristlecone_proto::node::scanned_runs::Run;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
@@ -126,24 +127,22 @@ impl Export<'_> {
     }
 
     async fn copy(&self, run: &Run, part: Part) -> Result<()> {
-        let (kind, id) = EntityKind::decode(&run.encoded_id);
+        let (_, id) = EntityKind::decode(&run.encoded_id);
         if let (Some(schedule), Some(head)) = (&run.schedule, &run.schedule_head) {
             return self.copy_schedule(schedule, head).await.map_err(|error| error.about(&format!("schedule {id:?}")));
         }
-        if kind != EntityKind::Workflow || run.is_batch_job {
+        if !is_workflow(run) {
             let message = "have closed, and are not copied, because Temporal imports only workflows";
             self.note("standalone activities, Nexus operations and batch jobs", message, 1);
             return Ok(());
         }
-        self.copy_run(run, part).await.map_err(|error| error.about(&format!("workflow {id:?}, run {}", run.run_id)))
+        self.copy_run(run, part).await.map_err(|error| error.about(&subject(run)))
     }
 
     async fn copy_run(&self, run: &Run, part: Part) -> Result<()> {
-        if run.skips_time {
-            return Err(Error::Permanent("it uses time skipping, which Temporal cannot import; delete it".into()));
-        }
-        let retention = duration_nanos(Some(&settings::retention(&self.namespace()?)));
-        if part == Part::Closed && run.time.saturating_add(retention - RETENTION_MARGIN) < self.ctx.clock.wall() {
+        let namespace = self.namespace()?;
+        let options = namespace.migration.as_ref().and_then(|it| it.options).unwrap_or_default();
+        if part == Part::Closed && !is_kept(run, &namespace, options, self.ctx.clock.wall())? {
             self.note("closed runs", "are not copied, because Temporal's retention would delete them at once", 1);
             return Ok(());
         }
@@ -355,17 +354,43 @@ impl Export<'_> {
     }
 }
 
+/// Returns whether Temporal would keep a closed run at the Unix time `now`, in nanoseconds. Fails if it cannot import
+/// the run, or would delete one that this cluster keeps for longer.
+pub(super) fn is_kept(run: &Run, namespace: &record::Namespace, options: Options, now: i64) -> Result<bool> {
+    if run.skips_time {
+        return Err(Error::Permanent("it uses time skipping, which Temporal cannot import; delete it".into()));
+    }
+    let retention = duration_nanos(Some(&settings::retention(namespace)));
+    let lasts = |since: i64, period: i64| since.saturating_add(period.saturating_sub(RETENTION_MARGIN)) >= now;
+    let grace = namespace.retention_grace.as_ref().filter(|grace| grace.until.is_none_or(|until| nanos(&until) > now));
+    let former = grace.map_or(0, |grace| grace.periods.values().copied().fold(grace.default_period, i64::max));
+    if lasts(run.time, retention) {
+        if run.lacks_current_run && !options.allows_earlier_runs {
+            let problem =
+                "a later run of its id was deleted, and Temporal would make this one current for the id reuse policy";
+            return Err(Error::Permanent(format!("{problem}; delete it too, or pass --allow-earlier-runs")));
+        }
+        return Ok(true);
+    }
+    if lasts(run.restored_time, retention) || lasts(run.time, former) {
+        let problem = "it was restored or is in a grace period, but Temporal's retention would delete it at once";
+        return Err(Error::Permanent(format!("{problem}; lengthen the retention, or delete the run")));
+    }
+    Ok(false)
+}
+
+pub(super) fn is_workflow(run: &Run) -> bool {
+    EntityKind::of(&run.encoded_id) == EntityKind::Workflow && !run.is_batch_job
+}
+
+pub(super) fn subject(run: &Run) -> String {
+    format!("workflow {:?}, run {}", run.encoded_id, run.run_id)
+}
+
 /// Hashes an event, without the fields that an import or a read may change.
 fn digest(mut event: HistoryEvent) -> u64 {
     event.task_id = 0;
-    let search_attributes = match &mut event.attributes {
-        Some(A::WorkflowExecutionStartedEventAttributes(it)) => it.search_attributes.as_mut(),
-        Some(A::UpsertWorkflowSearchAttributesEventAttributes(it)) => it.search_attributes.as_mut(),
-        Some(A::WorkflowExecutionContinuedAsNewEventAttributes(it)) => it.search_attributes.as_mut(),
-        Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(it)) => it.search_attributes.as_mut(),
-        _ => None,
-    };
-    if let Some(attributes) = search_attributes {
+    if let Some(attributes) = crate::source::search_attributes(&mut event) {
         attributes.indexed_fields.values_mut().for_each(|value| drop(value.metadata.remove("type")));
     }
     xxh3_64(&event.encode_to_vec())
@@ -379,4 +404,32 @@ fn is_from_a_client(kind: EventType) -> bool {
             | EventType::WorkflowExecutionTerminated
             | EventType::ActivityTaskCompleted
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_machine::time::duration;
+
+    use super::*;
+
+    #[test]
+    fn a_closed_run_is_left_out_only_if_it_expires_here_too() {
+        const DAY: i64 = 86_400_000_000_000;
+        let mut namespace = record::Namespace { retention: Some(duration(3 * DAY)), ..Default::default() };
+        let kept = |namespace: &record::Namespace, closed, restored| {
+            is_kept(
+                &Run { time: closed * DAY, restored_time: restored * DAY, ..Run::default() },
+                namespace,
+                Options::default(),
+                10 * DAY,
+            )
+            .ok()
+        };
+        assert_eq!(
+            [kept(&namespace, 8, 0), kept(&namespace, 7, 0), kept(&namespace, 1, 9)],
+            [Some(true), Some(false), None]
+        );
+        namespace.retention_grace.get_or_insert_default().default_period = 5 * DAY;
+        assert_eq!([kept(&namespace, 7, 0), kept(&namespace, 5, 0)], [None, Some(false)]);
+    }
 }

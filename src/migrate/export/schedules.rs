@@ -8,21 +8,24 @@
 //! Jitter is added only after that backfill. Otherwise Temporal would run an action twice if it is due before the
 //! creation, but delayed until after it.
 
-use bristlecone_machine::schedule::automatic_starts_max;
+use bristlecone_machine::schedule::{MOVE_DELAY_MAX, automatic_starts_max, complete_ranges};
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::{Schedule, ScheduleBuffered, ScheduleHead};
-use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::common::v1::{WorkflowExecution, WorkflowType};
+use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
 use bristlecone_proto::temporal::api::schedule::v1::{
     self as schedule, BackfillRequest, SchedulePatch, ScheduleSpec, ScheduleState, TriggerImmediatelyRequest,
 };
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use prost_types::Timestamp;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::settings::IDENTITY;
 use super::target::if_found;
-use super::{Error, Export, Result};
+use super::{Error, Export, Result, blockers};
 use crate::source::as_scheduler;
 use crate::temporal::errors::is_stale_conflict_token;
 
@@ -30,8 +33,36 @@ use crate::temporal::errors::is_stale_conflict_token;
 const TIMES_PER_PATCH: usize = 9;
 /// The notes of a schedule until the update that gives it its jitter, its remaining actions and its own notes.
 const UNFINISHED: &str = "Being exported from Bristlecone";
+/// The id of a schedule without times, which shows what kind of schedules Temporal creates.
+pub(super) const PROBE_ID: &str = "bristlecone-export-probe";
 
 impl Export<'_> {
+    /// Fails if a schedule has jitter, and Temporal creates CHASM schedules.
+    pub(super) async fn check_jitter(&self) -> Result<()> {
+        let Some(reason) = blockers::of_jitter(&self.blockers().await?) else { return Ok(()) };
+        let start = NewWorkflowExecutionInfo {
+            workflow_id: PROBE_ID.into(),
+            workflow_type: Some(WorkflowType { name: PROBE_ID.into() }),
+            task_queue: Some(TaskQueue { name: PROBE_ID.into(), ..TaskQueue::default() }),
+            ..NewWorkflowExecutionInfo::default()
+        };
+        let action =
+            Some(schedule::ScheduleAction { action: Some(schedule::schedule_action::Action::StartWorkflow(start)) });
+        let (namespace, schedule_id, identity) = (self.target.name(), PROBE_ID.to_owned(), IDENTITY.to_owned());
+        let create = api::CreateScheduleRequest {
+            namespace: namespace.clone(),
+            schedule_id: schedule_id.clone(),
+            schedule: Some(schedule::Schedule { spec: Some(ScheduleSpec::default()), action, ..Default::default() }),
+            request_id: self.request_id(PROBE_ID, &self.ctx.clock.wall().to_string()),
+            ..api::CreateScheduleRequest::default()
+        };
+        self.create_schedule(&create).await?;
+        let is_chasm = self.is_chasm(PROBE_ID).await?;
+        let delete = api::DeleteScheduleRequest { namespace, schedule_id, identity };
+        if_found(self.target.workflow::<()>("DeleteSchedule", &delete).await)?;
+        if is_chasm { Err(Error::Permanent(reason)) } else { Ok(()) }
+    }
+
     pub(super) async fn copy_schedule(&self, definition: &Schedule, head: &ScheduleHead) -> Result<()> {
         let (id, state) = (&definition.schedule_id, head.state.clone().unwrap_or_default());
         let needs_update = state.limited_actions || jitter(definition) > 0;
@@ -62,14 +93,12 @@ impl Export<'_> {
             memo: definition.memo.clone(),
             search_attributes: definition.search_attributes.clone(),
         };
-        match self.target.workflow::<()>("CreateSchedule", &create).await {
-            Err(status) if status.code() == tonic::Code::AlreadyExists => {}
-            created => created?,
-        }
+        self.create_schedule(&create).await?;
         let mut described = self.describe_schedule(id).await?;
         if !described.schedule.as_ref().is_some_and(|theirs| is_equivalent(&wanted, theirs)) {
             return Err(Error::Permanent("it is different in Temporal".into()));
         }
+        // During a gradual rollout, the kind depends on the id.
         if jitter(definition) > 0 && !state.paused && self.is_chasm(id).await? {
             let problem = "it has jitter, and would skip its next time as a CHASM schedule";
             let remedy = "turn off history.enableCHASMSchedulerCreation in Temporal, or remove the jitter";
@@ -79,7 +108,12 @@ impl Export<'_> {
         let mut missed = self.missed_times(definition, head, created).await?;
         missed.truncate(allowed.saturating_sub(automatic));
         if !needs_update || is_unfinished(&described) {
-            for (number, patch) in self.patches(id, &buffered, &missed).await?.into_iter().enumerate() {
+            // The missed times are due together, so the schedule's own policy would drop all but one or two.
+            let runs_in_turn =
+                policy != ScheduleOverlapPolicy::AllowAll && head.skipped_actions == 0 && buffered.is_empty();
+            let for_missed =
+                if runs_in_turn { ScheduleOverlapPolicy::BufferAll } else { ScheduleOverlapPolicy::Unspecified };
+            for (number, patch) in self.patches(id, &buffered, &missed, for_missed).await?.into_iter().enumerate() {
                 self.patch(id, &format!("times {number}"), patch).await?;
                 // This returns once the patch has been applied.
                 described = self.describe_schedule(id).await?;
@@ -126,7 +160,8 @@ impl Export<'_> {
     /// Returns the scheduled times after this cluster stopped and before the new schedule was created.
     async fn missed_times(&self, definition: &Schedule, head: &ScheduleHead, created: i64) -> Result<Vec<Timestamp>> {
         let window = duration_nanos(definition.policies.as_ref().and_then(|it| it.catchup_window.as_ref()));
-        let earliest = created.saturating_sub(window).max(head.update_time.as_ref().map_or(0, nanos));
+        let earliest =
+            created.saturating_sub(window.max(MOVE_DELAY_MAX)).max(head.update_time.as_ref().map_or(0, nanos));
         // Jitter may have delayed a time that was due before that.
         let after = earliest.saturating_sub(jitter(definition)).max(head.processed.as_ref().map_or(created, nanos));
         if after >= created || head.state.as_ref().is_some_and(|state| state.paused) {
@@ -141,6 +176,7 @@ impl Export<'_> {
         id: &str,
         buffered: &[ScheduleBuffered],
         missed: &[Timestamp],
+        for_missed: ScheduleOverlapPolicy,
     ) -> Result<Vec<SchedulePatch>> {
         let buffered = buffered.iter().map(|it| (it.nominal_time.unwrap_or_default(), it.overlap_policy));
         let times = buffered.clone().map(|(time, _)| nanos(&time));
@@ -149,7 +185,7 @@ impl Export<'_> {
             None => Vec::new(),
         };
         let mut patches: Vec<SchedulePatch> = Vec::new();
-        for (time, overlap_policy) in buffered.chain(missed.iter().map(|time| (*time, 0))) {
+        for (time, overlap_policy) in buffered.chain(missed.iter().map(|time| (*time, for_missed.into()))) {
             if !in_spec.contains(&time) && !missed.contains(&time) {
                 let trigger_immediately =
                     Some(TriggerImmediatelyRequest { overlap_policy, scheduled_time: Some(time) });
@@ -184,6 +220,13 @@ impl Export<'_> {
         let request = api::DescribeWorkflowExecutionRequest { namespace: self.target.name(), execution };
         let described = if_found(self.target.workflow("DescribeWorkflowExecution", &request).await)?;
         Ok(described.and_then(as_scheduler).is_none())
+    }
+
+    async fn create_schedule(&self, request: &api::CreateScheduleRequest) -> Result<()> {
+        match self.target.workflow("CreateSchedule", request).await {
+            Err(status) if status.code() == tonic::Code::AlreadyExists => Ok(()),
+            created => Ok(created?),
+        }
     }
 
     async fn describe_schedule(&self, id: &str) -> Result<api::DescribeScheduleResponse> {
@@ -224,7 +267,8 @@ fn is_equivalent(ours: &schedule::Schedule, theirs: &schedule::Schedule) -> bool
             let schedule::schedule_action::Action::StartWorkflow(start) = action;
             (start.workflow_id, start.workflow_type, start.task_queue.map(|queue| queue.name), start.input)
         });
-        let spec = it.spec.clone().unwrap_or_default();
+        let mut spec = it.spec.clone().unwrap_or_default();
+        complete_ranges(&mut spec);
         let times = (spec.structured_calendar, spec.interval, spec.exclude_structured_calendar, spec.timezone_name);
         (start, times, it.state.as_ref().is_some_and(|state| state.paused))
     };

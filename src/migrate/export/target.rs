@@ -4,14 +4,18 @@ use std::collections::BTreeMap;
 
 use bristlecone_base::retry::is_transient;
 use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, TaskQueueType};
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceInfo, UpdateNamespaceInfo};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use tonic::{Code, Status};
 
+use super::schedules::PROBE_ID;
 use super::{Error, Result, settings};
 use crate::source;
 use crate::temporal::errors::{is_namespace_mismatch, is_namespace_unusable};
@@ -56,7 +60,7 @@ pub async fn check_access(client: Client) -> std::result::Result<(), Rejection> 
     Target::new(client, "").describe().await.map(drop).map_err(rejection)
 }
 
-fn rejection(error: Error) -> Rejection {
+pub(super) fn rejection(error: Error) -> Rejection {
     match error {
         Error::Transient(reason) => reply::plain(code::UNAVAILABLE, reason),
         Error::Permanent(reason) => reply::failed_precondition(reason),
@@ -137,6 +141,24 @@ impl Target {
         }
     }
 
+    /// Returns the identity of a worker that has polled a task queue since this Unix time, in nanoseconds.
+    pub(super) async fn poller(&self, queue: &str, since: i64) -> Result<Option<String>> {
+        for kind in [TaskQueueType::Workflow, TaskQueueType::Activity] {
+            let request = api::DescribeTaskQueueRequest {
+                namespace: self.name(),
+                task_queue: Some(TaskQueue { name: queue.into(), ..TaskQueue::default() }),
+                task_queue_type: kind.into(),
+                ..api::DescribeTaskQueueRequest::default()
+            };
+            let described: api::DescribeTaskQueueResponse = self.workflow("DescribeTaskQueue", &request).await?;
+            let mut pollers = described.pollers.into_iter();
+            if let Some(poller) = pollers.find(|it| it.last_access_time.is_some_and(|time| nanos(&time) >= since)) {
+                return Ok(Some(poller.identity));
+            }
+        }
+        Ok(None)
+    }
+
     pub(super) async fn set_stage(&self, stage: Stage) -> Result<()> {
         let update_info = Some(UpdateNamespaceInfo { data: self.data_of(stage), ..UpdateNamespaceInfo::default() });
         let update = api::UpdateNamespaceRequest { namespace: self.name(), update_info, ..Default::default() };
@@ -155,17 +177,9 @@ impl Target {
     }
 
     async fn prepare(&self, namespace: &Namespace) -> Result<String> {
-        let blocker = source::export_blocker(&self.client).await.map_err(|error| match error {
-            source::Error::Call(status) => Error::from(status),
-            source::Error::Stale | source::Error::Refused(_) => Error::Permanent(error.to_string()),
-        });
-        if let Some(reason) = blocker? {
-            return Err(Error::Permanent(format!("Temporal cannot import workflows: {reason}")));
-        }
-        let name = self.name();
-        let Some(info) = self.describe().await? else {
+        let Some(info) = self.check().await? else {
             let request = api::RegisterNamespaceRequest {
-                namespace: name,
+                namespace: self.name(),
                 workflow_execution_retention_period: Some(settings::retention(namespace)),
                 data: self.data_of(Stage::Closed),
                 ..api::RegisterNamespaceRequest::default()
@@ -177,6 +191,21 @@ impl Target {
             drop(self.refresh_namespace_cache(&id).await);
             return Ok(id);
         };
+        self.set_stage(Stage::Closed).await?;
+        Ok(info.id)
+    }
+
+    /// Checks, without a write, that Temporal could take the namespace. Returns the one that it has of that name.
+    pub(super) async fn check(&self) -> Result<Option<NamespaceInfo>> {
+        let blocker = source::export_blocker(&self.client).await.map_err(|error| match error {
+            source::Error::Call(status) => Error::from(status),
+            source::Error::Stale | source::Error::Refused(_) => Error::Permanent(error.to_string()),
+        });
+        if let Some(reason) = blocker? {
+            return Err(Error::Permanent(format!("Temporal cannot import workflows: {reason}")));
+        }
+        let name = self.name();
+        let Some(info) = self.describe().await? else { return Ok(None) };
         self.refresh_namespace_cache(&info.id).await?;
         let is_earlier_copy = self.stage_of(&info) == Some(Stage::Closed);
         let query = if is_earlier_copy { "ExecutionStatus = 'Running'" } else { "" };
@@ -184,15 +213,17 @@ impl Target {
         let runs: api::CountWorkflowExecutionsResponse = self.workflow("CountWorkflowExecutions", &count).await?;
         let list = api::ListSchedulesRequest { namespace: name.clone(), ..Default::default() };
         let schedules: api::ListSchedulesResponse = self.workflow("ListSchedules", &list).await?;
-        if runs.count > 0 || !schedules.schedules.is_empty() {
+        if runs.count > 0
+            || info.state() == NamespaceState::Deprecated
+            || schedules.schedules.iter().any(|it| it.schedule_id != PROBE_ID)
+        {
             return Err(Error::Permanent(format!(
-                "namespace {name} in Temporal has workflows or schedules, and Temporal cannot replace a run. Pass \
-                 another --temporal-namespace, or delete it there, and not in this cluster: `temporal operator \
-                 namespace delete --namespace {name} --address TEMPORAL_HOST:PORT`"
+                "namespace {name} in Temporal has workflows or schedules, or is deprecated, and Temporal cannot \
+                 replace those. Pass another --temporal-namespace, or delete it there, and not in this cluster: \
+                 `temporal operator namespace delete --namespace {name} --address TEMPORAL_HOST:PORT`"
             )));
         }
-        self.set_stage(Stage::Closed).await?;
-        Ok(info.id)
+        Ok(Some(info))
     }
 
     async fn describe(&self) -> Result<Option<NamespaceInfo>> {

@@ -2,20 +2,18 @@
 //!
 //! # Contract
 //! The copier reads an entity's marker before it reads Temporal, and clears the marker only if it has not changed
-//! since. It marks the runs that an event names as dirty before it imports the event, because it never reads that event
-//! again.
+//! since. If some runs remain, the marker stays, and names only those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use bristlecone_machine::reply::code;
-use bristlecone_machine::time::nanos;
-use bristlecone_proto::entity::{AddDirtyMarker, EntityId, ImportProgress, Rejection};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::{AddDirtyMarker, ClearDirtyMarker, EntityId, ImportProgress, Rejection};
 use bristlecone_proto::migration::{Finding, Phase, finding};
 use bristlecone_proto::node::dirty_marker_page::Item;
-use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
-use bristlecone_proto::{EntityKind, Message};
+use bristlecone_proto::record::DirtyMarker;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep};
@@ -23,12 +21,13 @@ use tokio::time::{Instant, sleep};
 use super::error::{Backoff, RECHECK_PAUSE_MAX};
 use super::report::{LIST_MAX, Operation, new_finding};
 use super::session::Session;
-use super::writers::Timing;
+use super::stalls::Unsettled;
+use super::workflow::Workflow;
 use super::{
     DELETION_MARKER_PREFIX, DEPLOYMENT_MARKER_PREFIX, Error, HISTORY_KIB_MAX, QUEUE_MARKER_PREFIX, Result,
     call_deadline,
 };
-use crate::source::{self, Metadata, Relative, Run, Source};
+use crate::source::{self, Metadata, Relative, Run};
 
 /// The pause between two passes, so that one copy covers several changes of a busy workflow.
 const PASS_PAUSE: Duration = Duration::from_millis(500);
@@ -39,14 +38,16 @@ const COUNT_MAX: u64 = 10_000;
 pub(super) const URGENT_CONCURRENCY: usize = 48;
 /// The next copy of a run is deferred by a second for each MiB of its history, up to this many seconds.
 const LARGE_DELAY_SECONDS_MAX: u64 = 30;
+/// The next copy of a run is deferred for this long if reading it has disturbed its queries and updates.
+const EVICTION_DELAY: Duration = Duration::from_secs(10);
 const DEFERRALS_MAX: usize = 10_000;
 
 /// Postpones the next copy of a dirty entity.
 #[derive(Debug, Clone)]
 pub(super) struct Deferral {
     until: Instant,
-    /// The permanent error of its last copy, which each pass reports meanwhile.
-    error: Option<Error>,
+    /// The outcome of its last copy, which each pass reports meanwhile.
+    outcome: Result<Copied>,
 }
 
 /// Whether somebody is waiting for a pass.
@@ -58,13 +59,6 @@ pub(super) enum Urgency {
     Urgent,
 }
 
-/// Whether an import changes which run is the copy's current one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CurrentRun {
-    Unchanged,
-    Replaced,
-}
-
 /// The result of one pass over the dirty markers.
 #[derive(Debug, Default)]
 pub(super) struct Pass {
@@ -72,27 +66,26 @@ pub(super) struct Pass {
     pub markers: usize,
     /// Why one of the markers remains, although a later pass may clear it.
     pub blocker: Option<String>,
-    failure: Option<Error>,
+    /// One of the entities that had a marker.
+    pub example: Option<String>,
+    /// Why a copy has failed, other than by a refusal.
+    pub failure: Option<Error>,
     refused: Vec<Finding>,
+    unsettled: Vec<(String, Unsettled)>,
 }
 
 /// The outcome of copying an entity.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Copied {
-    /// Why it must be copied again, even if nothing marks it dirty again.
-    pub unsettled: Option<String>,
+    pub unsettled: Option<Unsettled>,
+    /// The runs that cannot move, by their ids.
+    pub refusals: Vec<(String, Error)>,
+    /// The runs that need no further copy.
+    pub finished_run_ids: BTreeSet<String>,
     /// The size of the largest history that was read.
-    history_bytes: u64,
-}
-
-/// The copying of one workflow id.
-struct Workflow<'a> {
-    session: &'a Session<'a>,
-    source: Source,
-    entity: &'a EntityId,
-    marker_counter: u64,
-    /// The runs that are being copied. They need no dirty marker when one of them names another.
-    run_ids: Vec<String>,
+    pub history_bytes: u64,
+    /// Reading it has evicted an open run from Temporal's cache.
+    pub has_evicted: bool,
 }
 
 impl Session<'_> {
@@ -130,12 +123,15 @@ impl Session<'_> {
                 Urgency::Urgent => URGENT_CONCURRENCY,
             };
             let outcomes: Vec<_> = copies.buffer_unordered(concurrency).collect().await;
-            for outcome in outcomes {
-                pass.add(outcome);
+            for (subject, outcome) in outcomes {
+                pass.add(subject, outcome);
             }
             if is_last {
                 break;
             }
+        }
+        for (subject, reason) in self.stalls.lock().update(&pass.unsettled, Instant::now()) {
+            pass.add_error(source::Error::Refused(source::stalled(&subject, &reason)).into());
         }
         pass.refused.sort_by(|a, b| a.subject.cmp(&b.subject));
         self.progress.lock().refused = std::mem::take(&mut pass.refused);
@@ -147,31 +143,40 @@ impl Session<'_> {
         Ok(pass)
     }
 
-    /// Copies a dirty entity, unless it is deferred. Returns why it is unsettled.
-    async fn copy_dirty(&self, item: Item) -> Result<Option<String>> {
-        let deferral = self.deferrals.lock().get(&item.encoded_id).cloned();
-        if let Some(Deferral { error, .. }) = deferral {
-            return error.map_or(Ok(None), Err);
-        }
-        let (marker, (kind, business_id)) =
-            (item.dirty_marker.unwrap_or_default(), EntityKind::decode(&item.encoded_id));
+    /// Copies a dirty entity, unless it is deferred. Returns its subject and the outcome.
+    async fn copy_dirty(&self, item: Item) -> (String, Result<Copied>) {
+        let (kind, business_id) = EntityKind::decode(&item.encoded_id);
         let entity = self.entity(kind, business_id);
-        let outcome = self.copy(&entity, marker.runs.into_keys().collect(), marker.counter, None).await;
+        if let Some(deferral) = self.deferrals.lock().get(&item.encoded_id) {
+            return (subject(&entity), deferral.outcome.clone());
+        }
+        let outcome = self.copy_and_clear(&entity, item.dirty_marker.unwrap_or_default()).await;
         let delay = delay_after(&outcome);
         if !delay.is_zero() && self.deferrals.lock().len() < DEFERRALS_MAX {
-            let deferral = Deferral { until: Instant::now() + delay, error: outcome.as_ref().err().cloned() };
-            self.deferrals.lock().insert(item.encoded_id.clone(), deferral);
+            // A run that is not read cannot show progress, so it must not count as stalled.
+            let outcome = outcome.clone().map(|copied| Copied { unsettled: None, ..copied });
+            self.deferrals.lock().insert(item.encoded_id, Deferral { until: Instant::now() + delay, outcome });
         }
-        let unsettled = outcome?.unsettled;
-        if unsettled.is_none() {
-            self.ctx.router.clear_dirty_marker(&entity, marker.counter, call_deadline()).await?;
+        (subject(&entity), outcome)
+    }
+
+    async fn copy_and_clear(&self, entity: &EntityId, marker: DirtyMarker) -> Result<Copied> {
+        let named: Vec<String> = marker.runs.into_keys().collect();
+        let mut copied = self.copy(entity, named.clone(), marker.counter, None).await?;
+        let (is_partial, counter) = (!copied.is_complete(), marker.counter);
+        let remaining_run_ids = if is_partial { copied.remaining(named.clone()) } else { Vec::new() };
+        if !is_partial || remaining_run_ids != named {
+            let clear = ClearDirtyMarker { counter, is_partial, remaining_run_ids };
+            self.ctx.router.clear_dirty_marker(entity, clear, call_deadline()).await?;
         }
-        Ok(unsettled.map(|reason| format!("{}: {reason}", subject(&entity))))
+        copied.finished_run_ids.clear();
+        copied.refusals.truncate(LIST_MAX);
+        Ok(copied)
     }
 
     /// Copies a schedule, or a workflow's current run and the `named` ones. `marker_counter` is the counter of the
     /// dirty marker that the caller has read. It is 0 if the caller has read none, and will add one unless the outcome
-    /// is settled. `seen` is what the copy has of the first named run.
+    /// is complete. `seen` is what the copy has of the first named run.
     pub async fn copy(
         &self,
         entity: &EntityId,
@@ -252,168 +257,67 @@ impl Session<'_> {
     }
 }
 
-impl Workflow<'_> {
-    async fn copy(mut self, seen: Option<ImportProgress>) -> Result<Copied> {
-        let (session, entity) = (self.session, self.entity);
-        // In a first copy there is no current run, so `seen` is complete, which saves two reads.
-        let (inspected_id, local) = match seen.filter(|seen| seen.current_run_id.is_empty()) {
-            Some(seen) => (self.run_ids.first().cloned().unwrap_or_default(), seen),
-            None => session.inspect(entity, "").await.map(|local| (local.current_run_id.clone(), local))?,
-        };
-        if self.marker_counter == 0 && local.dirty_marker.is_some() {
-            return Ok(Copied::unsettled("it has a dirty marker"));
-        }
-        let current = self.source.read_run(entity.business_id(), "").await?;
-        let current_id = current.as_ref().map(|run| run.run_id.clone()).unwrap_or_default();
-        // The copy's current run must close before the next one can open.
-        self.run_ids.retain(|id| *id != local.current_run_id);
-        self.run_ids.insert(0, local.current_run_id.clone());
-        self.run_ids.retain(|id| !id.is_empty() && *id != current_id);
-        let earlier = self.run_ids.clone();
-        self.run_ids.push(current_id.clone());
-        let mut copied = Copied::default();
-        for run_id in earlier {
-            let known = session.inspect(entity, &run_id).await?;
-            match self.source.read_run(entity.business_id(), &run_id).await? {
-                None if known.next_event_id > 1 => {
-                    session.ctx.router.remove_copy(entity, &run_id, self.marker_counter).await?;
-                }
-                None => {}
-                Some(run) if run.is_open() => return Ok(Copied::unsettled("a new run began while it was read")),
-                Some(run) => copied.add(self.copy_run(run, &known, CurrentRun::Unchanged).await?),
-            }
-        }
-        if let Some(run) = current {
-            let change = if local.current_run_id == current_id { CurrentRun::Unchanged } else { CurrentRun::Replaced };
-            let known = if inspected_id == current_id { local } else { session.inspect(entity, &current_id).await? };
-            copied.add(self.copy_run(run, &known, change).await?);
-        }
-        Ok(copied)
-    }
-
-    /// Imports the events and the state that the copy of a run lacks. `known` describes that copy.
-    async fn copy_run(&self, run: Run, known: &ImportProgress, current: CurrentRun) -> Result<Copied> {
-        let mut copied = Copied { unsettled: self.source.unsettled(&run).await?, history_bytes: 0 };
-        // An import that was interrupted between two chunks leaves the copy unsettled, whatever its version.
-        let is_same =
-            !known.is_unsettled && (known.transitions, known.next_event_id) == (run.transitions, run.next_event_id);
-        let mut is_waiting = known.is_unsettled;
-        let is_recent = run.close_time.is_some_and(|time| nanos(&time) >= self.session.listed_before());
-        if !run.is_open() && copied.unsettled.is_none() && (self.marker_counter != 0 || is_recent) {
-            self.mark_parent_and_children_dirty(&run).await?;
-        }
-        // Without a dirty marker, a crash after the import would forget that the run is unsettled.
-        let is_recorded = self.marker_counter != 0 || copied.unsettled.is_none();
-        if is_recorded && (!known.exists || !is_same || current == CurrentRun::Replaced) {
-            copied.history_bytes = u64::try_from(run.history_bytes).unwrap_or(0);
-            match Box::pin(self.import(&run, known.next_event_id)).await? {
-                Ok(progress) => is_waiting = progress.is_unsettled,
-                Err(rejection) => return Copied::rejected(self.entity, rejection),
-            }
-        }
-        if is_waiting {
-            copied.unsettled = Some("it waits for Temporal to deliver a message or to start a child".into());
-        }
-        Ok(copied)
-    }
-
-    /// Imports a run's events from `first` on, and its state. The inner error is the shard's.
-    async fn import(&self, run: &Run, first: i64) -> Result<std::result::Result<ImportProgress, Rejection>> {
-        let session = self.session;
-        let _memory = session.memory_for(run).await;
-        let mut import = session.ctx.router.begin_import(self.entity, &run.run_id, self.marker_counter);
-        let mut history = self.source.history(run, first);
-        while let Some(batches) = history.next().await? {
-            let mut relatives = Vec::new();
-            for event in batches.iter().flat_map(|batch| &batch.events) {
-                self.examine(event, &mut relatives);
-            }
-            self.mark_relatives_dirty(relatives).await?;
-            for batch in batches {
-                session.progress.lock().counts.bytes_copied += batch.encoded_len() as u64;
-                if let Err(rejection) = import.push(batch).await {
-                    return Ok(Err(rejection));
-                }
-            }
-        }
-        let mut relatives = Vec::new();
-        for event in &run.state.buffered_events {
-            self.examine(event, &mut relatives);
-        }
-        self.mark_relatives_dirty(relatives).await?;
-        Ok(import.finish(run.state.clone()).await)
-    }
-
-    /// Marks the parent and the children of a closed run dirty, unless their copies are closed too. Temporal changes
-    /// them without changing this run again.
-    async fn mark_parent_and_children_dirty(&self, run: &Run) -> Result<()> {
-        // Until a cutover, the copy of a schedule has no results.
-        if let Some(id) = run.schedule_id.as_ref().filter(|_| self.session.migration().phase().is_cutting_over()) {
-            self.session.mark_dirty(&self.session.entity(EntityKind::Schedule, id), Vec::new()).await?;
-        }
-        let mut waiting = Vec::new();
-        for relative in run.relatives() {
-            let known =
-                self.session.inspect(&self.session.entity(EntityKind::Workflow, &relative.workflow_id), "").await?;
-            if known.is_current_open || !known.exists {
-                waiting.push(relative);
-            }
-        }
-        self.session.mark_runs_dirty(waiting).await
-    }
-
-    /// Records which client caused a new event, and adds the runs that it names to `relatives`.
-    fn examine(&self, event: &HistoryEvent, relatives: &mut Vec<Relative>) {
-        let session = self.session;
-        session.add_unconfirmed_write(self.entity.business_id(), event, Timing::BeforeCutover);
-        if event.event_time.as_ref().is_none_or(|time| nanos(time) >= session.listed_before()) {
-            relatives.extend(source::relatives(&session.id, event));
-            let own = |run_id: &str| Relative { workflow_id: self.entity.business_id().into(), run_id: run_id.into() };
-            relatives.extend(source::linked_run_id(event).map(own));
-        }
-    }
-
-    async fn mark_relatives_dirty(&self, mut relatives: Vec<Relative>) -> Result<()> {
-        let own_id = self.entity.business_id();
-        relatives.retain(|it| it.workflow_id != own_id || !(it.run_id.is_empty() || self.run_ids.contains(&it.run_id)));
-        self.session.mark_runs_dirty(relatives).await
-    }
-}
-
 impl Copied {
+    /// Returns the outcome for a cause that ends by itself, at the latest with the seal.
     pub fn unsettled(reason: &str) -> Self {
-        Self { unsettled: Some(reason.to_owned()), history_bytes: 0 }
+        Self { unsettled: Some(Unsettled { reason: reason.to_owned(), run: None }), ..Self::default() }
     }
 
     /// Returns the outcome of an import that the shard has rejected.
-    pub fn rejected(entity: &EntityId, rejection: Rejection) -> Result<Self> {
+    pub fn rejected(subject: &str, rejection: Rejection) -> Result<Self> {
         match rejection.code {
             // Another import came first.
             code::ABORTED => Ok(Self::unsettled(&rejection.message)),
             code::INVALID_ARGUMENT | code::FAILED_PRECONDITION | code::ALREADY_EXISTS => {
-                Err(Error::Refused { subject: subject(entity), message: rejection.message })
+                Err(Error::Refused { subject: subject.to_owned(), message: rejection.message })
             }
             _ => Err(rejection.into()),
         }
     }
 
-    fn add(&mut self, other: Self) {
-        self.unsettled = self.unsettled.take().or(other.unsettled);
-        self.history_bytes = self.history_bytes.max(other.history_bytes);
+    /// Returns whether the entity needs no dirty marker.
+    pub fn is_complete(&self) -> bool {
+        self.unsettled.is_none() && self.refusals.is_empty()
+    }
+
+    /// Returns the runs that its dirty marker must name, if the copy began with the `named` ones. That includes the
+    /// current run if it remains, because another may follow it.
+    pub fn remaining(&self, mut named: Vec<String>) -> Vec<String> {
+        named.retain(|id| !self.finished_run_ids.contains(id));
+        let unsettled = self.unsettled.iter().filter_map(|it| it.run.as_ref()).map(|(id, _)| id);
+        for id in self.refusals.iter().map(|(id, _)| id).chain(unsettled) {
+            if !id.is_empty() && !named.contains(id) {
+                named.push(id.clone());
+            }
+        }
+        named
     }
 }
 
 impl Pass {
-    fn add(&mut self, outcome: Result<Option<String>>) {
+    fn add(&mut self, subject: String, outcome: Result<Copied>) {
         match outcome {
-            Ok(unsettled) => self.blocker = self.blocker.take().or(unsettled),
-            Err(Error::Refused { subject, message }) if self.refused.len() < LIST_MAX => {
+            Ok(Copied { unsettled: Some(unsettled), refusals, .. }) if refusals.is_empty() => {
+                self.blocker.get_or_insert_with(|| format!("{subject}: {}", unsettled.reason));
+                if self.unsettled.len() < DEFERRALS_MAX {
+                    self.unsettled.push((subject.clone(), unsettled));
+                }
+            }
+            Ok(copied) => copied.refusals.into_iter().for_each(|(_, refusal)| self.add_error(refusal)),
+            Err(error) => self.add_error(error.about(&subject)),
+        }
+        self.example = Some(subject);
+    }
+
+    fn add_error(&mut self, error: Error) {
+        match error {
+            Error::Refused { subject, message } if self.refused.len() < LIST_MAX => {
                 self.refused.push(new_finding(finding::Kind::Refused, &subject, &message, None));
             }
-            Err(Error::Refused { .. }) => {}
+            Error::Refused { .. } => {}
             // The operator must see a permanent error, so a transient one does not replace it.
-            Err(_) if self.failure.as_ref().is_some_and(|known| !known.is_transient()) => {}
-            Err(error) => (self.blocker, self.failure) = (Some(error.to_string()), Some(error)),
+            _ if self.failure.as_ref().is_some_and(|known| !known.is_transient()) => {}
+            error => (self.blocker, self.failure) = (Some(error.to_string()), Some(error)),
         }
     }
 }
@@ -421,7 +325,11 @@ impl Pass {
 /// Returns how long background passes skip an entity after a copy with this outcome.
 fn delay_after(outcome: &Result<Copied>) -> Duration {
     match outcome {
-        Ok(copied) => Duration::from_secs((copied.history_bytes >> 20).min(LARGE_DELAY_SECONDS_MAX)),
+        Ok(copied) if !copied.refusals.is_empty() => RECHECK_PAUSE_MAX,
+        Ok(copied) => {
+            let for_size = Duration::from_secs((copied.history_bytes >> 20).min(LARGE_DELAY_SECONDS_MAX));
+            if copied.has_evicted { for_size.max(EVICTION_DELAY) } else { for_size }
+        }
         Err(error) if error.is_transient() => Duration::ZERO,
         Err(_) => RECHECK_PAUSE_MAX,
     }
@@ -446,8 +354,7 @@ mod tests {
 
     #[test]
     fn a_rejected_import_is_unsettled_refused_or_transient_by_its_code() {
-        let entity = EntityId::new("id", "", EntityKind::Workflow, "order");
-        let outcome = |code| Copied::rejected(&entity, reply::plain(code, "reason"));
+        let outcome = |code| Copied::rejected("workflow order", reply::plain(code, "reason"));
         assert!(outcome(code::ABORTED).unwrap().unsettled.is_some());
         assert_eq!(outcome(code::INVALID_ARGUMENT).unwrap_err().to_string(), "workflow order: reason");
         assert!(outcome(code::UNAVAILABLE).unwrap_err().is_transient());
@@ -455,7 +362,7 @@ mod tests {
 
     #[test]
     fn large_histories_and_permanent_errors_defer_the_next_copy() {
-        let after_reading = |history_bytes| delay_after(&Ok(Copied { unsettled: None, history_bytes })).as_secs();
+        let after_reading = |history_bytes| delay_after(&Ok(Copied { history_bytes, ..Copied::default() })).as_secs();
         assert_eq!([1 << 10, 3 << 20, 1 << 30].map(after_reading), [0, 3, LARGE_DELAY_SECONDS_MAX]);
         assert_eq!(delay_after(&Err(Error::Transient(String::new()))), Duration::ZERO);
         assert_eq!(delay_after(&Err(Error::Permanent(String::new()))), RECHECK_PAUSE_MAX);
@@ -464,10 +371,13 @@ mod tests {
     #[test]
     fn a_pass_reports_a_permanent_error_before_a_transient_one_and_a_refusal_as_a_finding() {
         let mut pass = Pass::default();
-        pass.add(Err(Error::Refused { subject: "workflow a".into(), message: "too large".into() }));
+        pass.add(
+            "workflow a".into(),
+            Err(Error::Refused { subject: "workflow a".into(), message: "too large".into() }),
+        );
         assert!(pass.refused.len() == 1 && pass.failure.is_none() && pass.blocker.is_none());
-        pass.add(Err(Error::Permanent("denied".into())));
-        pass.add(Err(Error::Transient("down".into())));
-        assert_eq!(pass.failure.unwrap().to_string(), "denied");
+        pass.add("workflow a".into(), Err(Error::Permanent("denied".into())));
+        pass.add("workflow a".into(), Err(Error::Transient("down".into())));
+        assert_eq!(pass.failure.unwrap().to_string(), "denied, while copying workflow a");
     }
 }

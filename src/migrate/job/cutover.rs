@@ -12,15 +12,16 @@ use bristlecone_proto::migration::{AskMigrationProxy, Migration, Phase};
 use bristlecone_proto::node::migration_change::{Advance, Kind};
 use bristlecone_storage::runtime::UnixNanos;
 use futures::future::join;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::copier::Urgency;
+use super::copier::{Pass, Urgency};
 use super::report::{Progress, shortened, time_of};
 use super::schedules::Schedules;
 use super::session::{LAG_NANOS_MAX, Session};
 use super::sweep::{Compared, Expect};
 use super::{Error, Result, call_deadline};
-use crate::source::{Listing, Metadata};
+use crate::source::{Listing, Metadata, STALL_TIME};
 
 /// The most attempts at a cutover that changes of leader may interrupt.
 const ATTEMPTS_MAX: u32 = 4;
@@ -35,6 +36,10 @@ const TASKS_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before an unsettled entity is read again.
 const SETTLE_PAUSE: Duration = Duration::from_millis(30);
+/// The same before the cutover begins, when no application waits.
+const STALL_CHECK_PAUSE: Duration = Duration::from_millis(200);
+/// How far the listing of timeouts in the pause overlaps the one before it: a minute.
+const TIMEOUTS_OVERLAP_NANOS: i64 = 60_000_000_000;
 
 /// One attempt at a cutover.
 struct Attempt<'a> {
@@ -51,6 +56,17 @@ struct QuietPeriod {
     length: Duration,
     /// When the period began. It lasts until the commit.
     since: UnixNanos,
+    /// The operator has declared the direct workers stopped.
+    ignores_workers: bool,
+}
+
+/// What keeps a pause from ending.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Delay {
+    /// This step is in progress.
+    Step(String),
+    /// Calls fail, so a longer pause would not help.
+    Failure(String),
 }
 
 /// A kind of forwarded calls that a cutover waits for.
@@ -67,9 +83,10 @@ impl Session<'_> {
         let quiet = QuietPeriod {
             length: request.quiet.and_then(|time| time.try_into().ok()).unwrap_or_default(),
             since: began.saturating_sub(duration_nanos(request.quiet.as_ref())),
+            ignores_workers: request.ignores_direct_workers,
         };
-        self.pass(Urgency::Urgent).await?;
-        let confirmed = self.confirm_all_writers().await;
+        let settled = self.await_progress().await;
+        let confirmed = settled.and(self.confirm_all_writers().await);
         self.report().await?;
         let migration = self.migration();
         if migration.cutover.as_ref().is_none_or(|it| it.number != request.number || it.finished.is_some()) {
@@ -103,6 +120,22 @@ impl Session<'_> {
         self.change(attempt, Kind::Advance(Advance { from: from.into(), to: to.into(), failure })).await
     }
 
+    /// Copies until every unsettled workflow has made progress, or something is refused. Fails if a copy keeps failing.
+    async fn await_progress(&self) -> Result<()> {
+        let mut first = None;
+        loop {
+            let failure = self.pass(Urgency::Urgent).await.map_or_else(Some, |pass| pass.failure);
+            let first = *first.get_or_insert_with(Instant::now);
+            match failure {
+                Some(error) if !error.is_transient() || first.elapsed() >= STALL_TIME => return Err(error),
+                None if !self.stalls.lock().has_waited_since(first) || self.progress.lock().refusal().is_some() => {
+                    return Ok(());
+                }
+                Some(_) | None => sleep(STALL_CHECK_PAUSE).await,
+            }
+        }
+    }
+
     fn check_blockers(&self, quiet: QuietPeriod) -> Result<()> {
         first_blocker(&self.progress.lock(), quiet).map_or(Ok(()), Err)
     }
@@ -111,27 +144,38 @@ impl Session<'_> {
 impl Attempt<'_> {
     /// Runs from `Preparing` to the commit. `compared` is when the latest sweep began.
     async fn run(&self, compared: UnixNanos) -> Result<()> {
-        let prepared = timeout_at(Instant::now() + PREPARE_TIMEOUT, self.prepare(compared)).await;
-        prepared
-            .map_err(|_| Error::Transient("Temporal's schedules could not be paused and copied in time".into()))??;
+        let began = self.session.ctx.clock.wall();
+        // Each step outlives its timeout, because dropping it would remove its error.
+        {
+            let mut prepare = Box::pin(self.prepare(compared));
+            timeout_at(Instant::now() + PREPARE_TIMEOUT, &mut prepare).await.map_err(|_| {
+                let reason = self.failure().map(|failure| format!(": {failure}")).unwrap_or_default();
+                Error::Transient(format!("Temporal's schedules could not be paused and copied in time{reason}"))
+            })??;
+        }
         self.advance(Phase::Preparing, Phase::Draining).await?;
         self.drain().await;
-        let mut blocker = None;
-        let paused = timeout_at(Instant::now() + self.pause_max, self.pause(&mut blocker)).await;
-        paused.map_err(|_| self.too_slow(blocker))??;
+        self.session.check_blockers(self.quiet)?;
+        let delay = Mutex::new(Delay::Step("this cluster's metadata was being committed".into()));
+        let mut pause = Box::pin(self.pause(began, &delay));
+        timeout_at(Instant::now() + self.pause_max, &mut pause).await.map_err(|_| {
+            too_slow(self.pause_max, &self.failure().map_or_else(|| delay.lock().clone(), Delay::Failure))
+        })??;
         self.advance(Phase::Sealed, Phase::Watching).await
     }
 
     /// Pauses the schedules, and copies until a pass is short enough for the pause.
     async fn prepare(&self, compared: UnixNanos) -> Result<()> {
-        let session = self.session;
+        let (session, since) =
+            (self.session, timestamp(compared.saturating_sub(LAG_NANOS_MAX).max(self.session.closed_since())));
+        session.copy_listed(Listing::TimedOutSince(since), BTreeSet::new(), Expect::SomeCopied).await;
+        session.begin_handover().await?;
         session.mark_schedules_dirty(Schedules::All).await;
         session.retry_forever(|| session.pass(Urgency::Urgent)).await;
         // A schedule remembers only its last ten runs.
-        let since = timestamp(compared.saturating_sub(LAG_NANOS_MAX));
         session.copy_listed(Listing::ScheduledSince(since), BTreeSet::new(), Expect::SomeCopied).await;
-        // From here on, only dirty deployments and task queues are read, so the pause does not grow with their number.
-        session.retry_forever(|| session.copy_metadata(Metadata::All)).await;
+        // From here on, only dirty deployments are read, so the pause does not grow with their number.
+        session.retry_forever(|| session.copy_metadata(Metadata::Deployment(""))).await;
         for _ in 0..CATCH_UP_PASSES_MAX {
             let began = Instant::now();
             let pass = session.retry_forever(|| session.pass(Urgency::Urgent)).await;
@@ -140,7 +184,7 @@ impl Attempt<'_> {
                 return Ok(());
             }
         }
-        Err(self.too_slow(Some("workflows change faster than they can be copied".into())))
+        Err(too_slow(self.pause_max, &Delay::Step("workflows change faster than they can be copied".into())))
     }
 
     /// Keeps copying while the forwarded polls end, and then the workflow tasks that cannot be copied while they run.
@@ -167,8 +211,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Makes writes wait, seals the shards, and copies what is left. Keeps `blocker` set to what it is waiting for.
-    async fn pause(&self, blocker: &mut Option<String>) -> Result<()> {
+    /// Makes writes wait, seals the shards, and copies what is left. Keeps `delay` set to what it is waiting for.
+    async fn pause(&self, prepared: UnixNanos, delay: &Mutex<Delay>) -> Result<()> {
         let session = self.session;
         self.advance(Phase::Draining, Phase::Paused).await?;
         self.await_calls(Calls::Writes, WRITES_TIMEOUT.min(self.pause_max / 4)).await;
@@ -176,20 +220,31 @@ impl Attempt<'_> {
         // The migration proxy acknowledges a change of the namespace's settings only if it then sees an earlier phase.
         // So this refresh reads every acknowledged change.
         let fence = || async { Ok(session.ctx.data.fence_shards(&session.id, call_deadline()).await?) };
-        join(session.retry_forever(fence), session.retry_forever(|| session.refresh())).await;
-        self.copy_until_clean(blocker).await
+        let refresh = async {
+            *delay.lock() = Delay::Step("Temporal had not responded".into());
+            let source = session.retry_forever(|| session.refresh()).await;
+            // A client may have seen a timeout in a listing, which adds no marker.
+            let since = timestamp(prepared.saturating_sub(TIMEOUTS_OVERLAP_NANOS).max(session.closed_since()));
+            session.copy_listed(Listing::TimedOutSince(since), BTreeSet::new(), Expect::SomeCopied).await;
+            *delay.lock() = Delay::Step("a shard of this cluster had not responded".into());
+            session.check_handover(&source)
+        };
+        join(session.retry_forever(fence), refresh).await.1?;
+        *delay.lock() = Delay::Step("the last changes were being read from Temporal".into());
+        self.copy_until_clean(delay).await
     }
 
-    async fn copy_until_clean(&self, blocker: &mut Option<String>) -> Result<()> {
+    async fn copy_until_clean(&self, delay: &Mutex<Delay>) -> Result<()> {
         // One empty listing is not enough. A deposed leader may add a marker in a shard that was already listed, and
         // then clear one in a shard that was not.
         let mut empty_listings = 0;
         while empty_listings < 2 {
             let outcome = self.session.pass(Urgency::Urgent).await;
             empty_listings = if outcome.as_ref().is_ok_and(|pass| pass.markers == 0) { empty_listings + 1 } else { 0 };
-            *blocker = outcome.map_or_else(|error| Some(error.to_string()), |pass| pass.blocker);
+            let is_blocked = !outcome.as_ref().is_ok_and(|pass| pass.blocker.is_none());
+            *delay.lock() = Delay::after(outcome);
             self.session.check_blockers(self.quiet)?;
-            if blocker.is_some() {
+            if is_blocked {
                 sleep(SETTLE_PAUSE).await;
             }
         }
@@ -216,17 +271,44 @@ impl Attempt<'_> {
         }
     }
 
-    fn too_slow(&self, blocker: Option<String>) -> Error {
-        let reason = blocker.map(|blocker| format!(" ({blocker})")).unwrap_or_default();
-        let limit = self.pause_max;
-        Error::Transient(format!("the pause would be longer than {limit:?}{reason}; try again, or raise --max-pause"))
+    fn failure(&self) -> Option<String> {
+        self.session.progress.lock().error_older_than(Duration::ZERO).map(Error::to_string)
     }
 }
 
-/// Returns why a cutover must not go ahead: something cannot move, or a client has written directly while `quiet`.
+impl Delay {
+    fn after(pass: Result<Pass>) -> Self {
+        match pass {
+            Err(error) | Ok(Pass { failure: Some(error), .. }) => Self::Failure(error.to_string()),
+            Ok(Pass { blocker: Some(blocker), .. }) => Self::Step(blocker),
+            Ok(Pass { example: Some(example), markers, .. }) => {
+                Self::Step(format!("{markers} changes remained, such as of {example}"))
+            }
+            Ok(_) => Self::Step("the copy was being checked".into()),
+        }
+    }
+}
+
+fn too_slow(limit: Duration, delay: &Delay) -> Error {
+    Error::Transient(match delay {
+        Delay::Step(step) => {
+            format!("the pause would be longer than {limit:?} ({step}); try again, or raise --max-pause")
+        }
+        Delay::Failure(error) => format!("the last changes could not be copied: {error}; fix that, and try again"),
+    })
+}
+
+/// Returns why a cutover must not go ahead: something cannot move, a worker polls Temporal directly, or a client has
+/// written directly while `quiet`.
 fn first_blocker(progress: &Progress, quiet: QuietPeriod) -> Option<Error> {
     if let Some(refusal) = progress.refusal() {
         return Some(Error::Refused { subject: refusal.subject.clone(), message: refusal.message.clone() });
+    }
+    if let Some(worker) = progress.workers.first().filter(|_| !quiet.ignores_workers) {
+        return Some(Error::Permanent(format!(
+            "{} {}, because it would run tasks twice",
+            worker.subject, worker.message
+        )));
     }
     let writer = progress.writers.iter().find(|writer| time_of(writer) >= quiet.since)?;
     Some(Error::Permanent(format!(
@@ -242,7 +324,7 @@ mod tests {
     use super::*;
     use crate::job::report::new_finding;
 
-    const QUIET: QuietPeriod = QuietPeriod { length: Duration::from_secs(30), since: 1_000 };
+    const QUIET: QuietPeriod = QuietPeriod { length: Duration::from_secs(30), since: 1_000, ignores_workers: false };
 
     fn blocker_with(kind: finding::Kind, time: UnixNanos) -> Option<String> {
         let findings = vec![new_finding(kind, "subject", "message", Some(time))];
@@ -264,5 +346,19 @@ mod tests {
             blocker_with(finding::Kind::DirectWriter, QUIET.since).unwrap(),
             "subject message; point it at this cluster, wait 30s (--quiet-for), then retry"
         );
+    }
+
+    #[test]
+    fn a_direct_worker_blocks_a_cutover_whatever_the_quiet_period() {
+        assert!(blocker_with(finding::Kind::DirectWorker, 0).unwrap().starts_with("subject message"));
+    }
+
+    #[test]
+    fn an_outage_is_not_blamed_on_the_limit_of_the_pause() {
+        let text = |pass| too_slow(Duration::from_secs(5), &Delay::after(pass)).to_string();
+        let (outage, mut busy) = (text(Err(Error::Transient("down".into()))), Pass::default());
+        assert!(outage.contains("down") && !outage.contains("--max-pause"));
+        busy.example = Some("workflow a".into());
+        assert!(text(Ok(busy)).contains("workflow a); try again, or raise --max-pause"));
     }
 }

@@ -62,6 +62,15 @@ impl Error {
             Self::Permanent(_) | Self::Refused { .. } => false,
         }
     }
+
+    /// Names the workflow or schedule whose copy has failed.
+    pub fn about(self, subject: &str) -> Self {
+        match self {
+            Self::Refused { .. } => self,
+            _ if self.is_transient() => Self::Transient(format!("{self}, while copying {subject}")),
+            _ => Self::Permanent(format!("{self}, while copying {subject}")),
+        }
+    }
 }
 
 impl Backoff {

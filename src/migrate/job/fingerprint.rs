@@ -1,4 +1,4 @@
-//! Hashes by which an event at Temporal is matched with the forwarded call that caused it.
+//! Hashes by which an event or a poller at Temporal is matched with the forwarded call that caused it.
 //!
 //! # Contract
 //! A forwarded call has one of the fingerprints of each event that it causes, so it is never reported as direct. An
@@ -6,6 +6,7 @@
 
 use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::common::v1::Payloads;
+use bristlecone_proto::temporal::api::enums::v1::TaskQueueType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::update::v1::Request;
@@ -14,8 +15,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     ExecuteMultiOperationRequest, SignalWithStartWorkflowExecutionRequest, SignalWorkflowExecutionRequest,
     UpdateWorkflowExecutionRequest,
 };
+use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+const MINUTE_NANOS: i64 = 60_000_000_000;
 
 /// A client that writes to a workflow.
 #[derive(Debug, Clone, Copy)]
@@ -28,13 +32,47 @@ pub struct Writer<'a> {
     pub identity: &'a str,
 }
 
+/// A worker that polls a task queue.
+#[derive(Debug, Clone, Copy)]
+pub struct Poller<'a> {
+    /// Our id of the namespace.
+    pub namespace_id: &'a str,
+    /// The name of the queue.
+    pub queue: &'a str,
+    /// The type of the queue.
+    pub kind: TaskQueueType,
+    /// The identity in the poll.
+    pub identity: &'a str,
+}
+
 #[derive(Debug, Clone, Copy)]
 enum Write {
     Start,
     Signal,
     Update,
     Task,
+    Heartbeat,
     Other,
+}
+
+impl Poller<'_> {
+    /// Returns the fingerprint of a poll that begins at this time.
+    pub fn of_call(self, time: UnixNanos) -> u64 {
+        let (minute, kind) = ((time / MINUTE_NANOS).to_le_bytes(), [self.kind as u8]);
+        let parts = [self.namespace_id.as_bytes(), self.queue.as_bytes(), &kind, self.identity.as_bytes(), &minute];
+        parts.into_iter().fold(0, |hash, part| xxh3_64_with_seed(part, hash))
+    }
+
+    /// Returns a fingerprint of the queue's name, within the migration that `started` then.
+    pub fn of_queue(self, started: UnixNanos) -> u64 {
+        let queue = Self { kind: TaskQueueType::Unspecified, identity: "", ..self };
+        queue.of_call(0) ^ started.cast_unsigned()
+    }
+
+    /// Returns the fingerprints that a poll may have, if it began or ended at this time of Temporal's clock.
+    pub(super) fn of_access(self, time: UnixNanos) -> [u64; 4] {
+        [-2, -1, 0, 1].map(|minutes| self.of_call(time.saturating_add(minutes * MINUTE_NANOS)))
+    }
 }
 
 impl Writer<'_> {
@@ -63,7 +101,9 @@ impl Writer<'_> {
                 };
                 operations.into_iter().map(|it| of(it.operation)).collect()
             }
-            _ if method.starts_with("Respond") || method.starts_with("RecordActivity") => vec![self.task(task)],
+            "ResetWorkflowExecution" => vec![Self { identity: "", ..self }.hash(Write::Other, &[])],
+            _ if method.starts_with("Respond") => vec![self.task(task)],
+            _ if method.starts_with("RecordActivity") => vec![self.task(task), self.of_heartbeat()],
             _ => vec![self.hash(Write::Other, &[])],
         }
     }
@@ -92,6 +132,11 @@ impl Writer<'_> {
             }
             _ => [self.hash(Write::Other, &[]); 2],
         }
+    }
+
+    /// Returns the fingerprint of any heartbeat in the workflow. Temporal does not record who has sent one.
+    pub(super) fn of_heartbeat(self) -> u64 {
+        Self { identity: "", ..self }.hash(Write::Heartbeat, &[])
     }
 
     fn signal(self, request_id: &str, name: &str, input: Option<&Payloads>) -> [u64; 2] {

@@ -10,16 +10,20 @@ mod copier;
 mod cutover;
 mod error;
 mod fingerprint;
+mod handover;
 mod report;
 mod schedules;
 mod session;
+mod stalls;
 mod start;
 mod status;
 mod sweep;
 mod verify;
+mod workers;
+mod workflow;
 mod writers;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
@@ -41,10 +45,12 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use self::error::{Error, Result};
-pub use self::fingerprint::Writer;
-pub use self::schedules::undo_cutover_pause;
+pub use self::fingerprint::{Poller, Writer};
+pub use self::schedules::undo_cutover_changes;
 use self::session::Session;
 pub use self::status::{sample, summary, warnings};
+pub(crate) use self::workers::POLL_NANOS_MAX;
+use crate::source::Names;
 use crate::temporal::Dialer;
 
 /// The prefix of the workflow id whose dirty marker stands for a worker deployment. The deployment's name follows.
@@ -90,6 +96,7 @@ struct Assignment {
     options: Options,
     started: prost_types::Timestamp,
     is_importing: bool,
+    is_without_temporal: bool,
 }
 
 /// The job that serves the migrations from Temporal.
@@ -102,6 +109,8 @@ impl LeaderJob for MigrationJob {
     async fn pass(&mut self) -> Outcome {
         let (ctx, memory) = (&self.0, Semaphore::new(HISTORY_KIB_MAX as usize));
         let (mut sessions, mut served) = (FuturesUnordered::new(), BTreeSet::new());
+        // These outlive a session, because the one after the commit locks the task queues that the one before found.
+        let mut names: BTreeMap<String, Names> = BTreeMap::new();
         let mut recording = pin!(ctx.record_outcomes(Self::JOB, |namespace| assignment(namespace).is_some()));
         while !sessions.is_empty() || has_work(&ctx.meta.view()) {
             let find_work = |view: &MetaView| {
@@ -111,11 +120,16 @@ impl LeaderJob for MigrationJob {
             tokio::select! {
                 biased;
                 Some(id) = sessions.next() => {
+                    let id: String = id;
                     served.remove(&id);
+                    if ctx.meta.view().namespace_by_id(&id).and_then(|entry| assignment(&entry.record)).is_none() {
+                        names.remove(&id);
+                    }
                 }
                 (namespace, assignment) = ctx.wait_for(find_work) => {
                     served.insert(namespace.id.clone());
-                    sessions.push(ctx.serve(namespace, assignment, &memory));
+                    let names = names.entry(namespace.id.clone()).or_default().clone();
+                    sessions.push(ctx.serve(namespace, assignment, names, &memory));
                 }
                 never = &mut recording => match never {},
             }
@@ -148,8 +162,8 @@ impl Context {
     }
 
     /// Works on a namespace for as long as this node has that assignment. Returns the namespace's id.
-    async fn serve(&self, namespace: Namespace, assigned: Assignment, memory: &Semaphore) -> String {
-        let session = Session::new(self, &namespace, assigned.clone(), memory);
+    async fn serve(&self, namespace: Namespace, assigned: Assignment, names: Names, memory: &Semaphore) -> String {
+        let session = Session::new(self, &namespace, assigned.clone(), names, memory);
         let has_changed = |view: &MetaView| {
             let current = view.namespace_by_id(&namespace.id).and_then(|entry| assignment(&entry.record));
             (current.as_ref() != Some(&assigned)).then_some(())
@@ -207,6 +221,7 @@ fn assignment(namespace: &Namespace) -> Option<Assignment> {
         options: migration.options.unwrap_or_default(),
         started: migration.started.unwrap_or_default(),
         is_importing: phase.is_importing(),
+        is_without_temporal: migration.is_without_temporal(),
     })
 }
 

@@ -56,6 +56,10 @@ pub(super) struct Progress {
     pub differences: Vec<Finding>,
     /// The latest write of each direct writer, the most recent first.
     pub writers: Vec<Finding>,
+    /// The workers that poll Temporal directly, each with its latest poll, the most recent first.
+    pub workers: Vec<Finding>,
+    /// What a cutover or its rollback could not do.
+    notes: Vec<Finding>,
     /// The writes that may be direct, by their fingerprints.
     pub unconfirmed_writes: BTreeMap<[u64; 2], UnconfirmedWrite>,
     /// The latest error of each operation, and since when the operation has been failing.
@@ -70,10 +74,14 @@ struct ErrorGuard<'a>(&'a Session<'a>, Operation);
 impl Progress {
     /// Takes over what an earlier leader has reported.
     pub fn resume(migration: &Migration) -> Self {
-        let of = |kind: finding::Kind| migration.findings.iter().filter(|it| it.kind() == kind).cloned().collect();
+        let of =
+            |kind: finding::Kind| migration.findings.iter().filter(|it| it.kind() == kind).cloned().collect::<Vec<_>>();
+        let (notes, checked) = of(finding::Kind::Note).into_iter().partition(|note| note.time.is_some());
         Self {
             counts: migration.progress.clone().unwrap_or_default(),
-            checked: of(finding::Kind::Note),
+            checked,
+            notes,
+            workers: of(finding::Kind::DirectWorker),
             refused: of(finding::Kind::Refused),
             differences: of(finding::Kind::Difference),
             writers: of(finding::Kind::DirectWriter),
@@ -98,7 +106,7 @@ impl Progress {
         self.errors.values().map(|(error, _)| error).find(|error| !error.is_transient())
     }
 
-    fn error_older_than(&self, age: Duration) -> Option<&Error> {
+    pub fn error_older_than(&self, age: Duration) -> Option<&Error> {
         self.errors.values().find(|(_, since)| since.elapsed() >= age).map(|(error, _)| error)
     }
 
@@ -110,9 +118,9 @@ impl Progress {
             schedules_total: self.counts.schedules_total.max(self.counts.schedules_copied),
             ..self.counts.clone()
         };
-        let lists = [&self.checked, &self.refused, &self.writers, &self.differences];
+        let lists = [&self.checked, &self.refused, &self.writers, &self.workers, &self.differences, &self.notes];
         let mut findings: Vec<Finding> = lists.into_iter().flatten().cloned().collect();
-        findings.sort_by_key(|finding| finding.kind);
+        findings.sort_by_key(|it| (it.kind() == finding::Kind::Note, it.kind, it.time.is_none()));
         findings.truncate(FINDINGS_MAX);
         Report { progress: Some(counts), findings }
     }
@@ -144,7 +152,8 @@ impl Session<'_> {
         drop(self.confirm_writers().await);
         let migration = self.migration();
         let (report, lasting_error) = {
-            let progress = self.progress.lock();
+            let mut progress = self.progress.lock();
+            progress.counts.nexus_endpoints = self.names.endpoints();
             (progress.report(), progress.error_older_than(CUTOVER_ERROR_TIMEOUT).map(Error::to_string))
         };
         if (&report.progress, &report.findings) != (&migration.progress, &migration.findings) {
@@ -155,6 +164,21 @@ impl Session<'_> {
             Some(error) => self.change(migration.attempt, Kind::RefuseCutover(shortened(&error))).await,
             None => Ok(()),
         }
+    }
+
+    /// Tells the operator of something that has happened. It replaces an earlier note about the same subject.
+    pub fn add_note(&self, subject: &str, message: &str) {
+        let note = new_finding(finding::Kind::Note, subject, message, Some(self.ctx.clock.wall()));
+        tracing::warn!(
+            namespace = self.name,
+            subject = note.subject,
+            note = note.message,
+            "a migration needs attention"
+        );
+        let notes = &mut self.progress.lock().notes;
+        notes.retain(|known| known.subject != note.subject);
+        notes.insert(0, note);
+        notes.truncate(LIST_MAX);
     }
 
     /// Records that an operation has failed, or with `None` that it has succeeded.
@@ -212,7 +236,7 @@ pub(super) fn time_of(finding: &Finding) -> UnixNanos {
 
 /// Returns the problem and the remedy of what reading Temporal has found.
 pub(super) fn message_of(finding: &SourceFinding) -> String {
-    format!("{}. {}", finding.problem.trim_end_matches('.'), finding.remedy)
+    format!("{}; {}", finding.problem.trim_end_matches('.'), finding.remedy)
 }
 
 /// Cuts a text to the length that the record may have.

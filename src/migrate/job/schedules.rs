@@ -17,21 +17,26 @@ use bristlecone_proto::entity::{EntityId, ImportSchedule};
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::Done;
 use bristlecone_proto::node::migration_change::Kind;
-use bristlecone_proto::temporal::api::schedule::v1::{BackfillRequest, SchedulePatch, ScheduleState};
+use bristlecone_proto::record::CutoverDelay;
+use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
+use bristlecone_proto::temporal::api::schedule::v1::{
+    BackfillRequest, Schedule, ScheduleInfo, SchedulePatch, ScheduleState,
+};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeScheduleResponse, ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,
     PatchScheduleRequest, PatchScheduleResponse, UpdateScheduleRequest, UpdateScheduleResponse,
 };
 use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
-use futures::stream::{self, StreamExt, TryStreamExt};
+use futures::stream::{self, StreamExt};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::copier::{Copied, URGENT_CONCURRENCY, subject};
 use super::session::Session;
 use super::sweep::Copies;
-use super::{Error, Result};
+use super::{Error, RETRY, Result};
 use crate::source::{Relative, Source, has_manual_actions};
+use crate::temporal::IDENTITY;
 
 /// The notes of a schedule that a cutover paused are this, a time in Unix milliseconds, `): ` and the former notes.
 const PAUSED: &str = "Paused for a move to Bristlecone (";
@@ -50,11 +55,12 @@ const RESUMED: &str = "Resumed after a move to Bristlecone (";
 const RESUME_STEPS_MAX: usize = 8;
 /// How many of its latest actions a schedule shows.
 const RECENT_ACTIONS: usize = 10;
-/// The longest former notes. Temporal allows 1,000 bytes in all.
-const NOTES_BYTES_MAX: usize = 900;
+/// A workflow that started this shortly before a pause may still run only because of the cutover.
+const JUST_STARTED_NANOS: i64 = 5_000 * NANOS_PER_MS;
+/// How often a resumed schedule is read until it has accounted for all of its times.
+const AUDIT_ATTEMPTS: u32 = 10;
 /// How many times Temporal lists in one response.
 const MATCHING_TIMES_MAX: usize = 1_000;
-const IDENTITY: &str = "bristlecone-migrate";
 /// The most schedules in a namespace. Their ids are held in memory.
 const SCHEDULES_MAX: usize = 200_000;
 
@@ -100,19 +106,17 @@ impl Session<'_> {
             self.ctx.router.remove_copy(entity, "", marker_counter).await?;
             return Ok(Copied::default());
         };
-        let pause = pause_notes(&description, now);
-        if pause.as_ref().is_some_and(|(_, former_bytes)| *former_bytes > NOTES_BYTES_MAX) {
-            let message = format!("a cutover could not restore its notes. Shorten them to {NOTES_BYTES_MAX} bytes.");
-            return Err(Error::Refused { subject: subject(entity), message });
-        }
-        if let Some((pause, _)) = pause.filter(|_| self.migration().phase().is_cutting_over()) {
+        source.check_schedule(id, &description).await?;
+        if let Some(pause) = pause_notes(&description, now).filter(|_| self.migration().phase().is_cutting_over()) {
             self.patch(&source, id, &description, SchedulePatch { pause, ..SchedulePatch::default() }).await?;
             match source.read_schedule(id).await? {
                 Some(paused) if pause_notes(&paused, now).is_none() => description = paused,
                 _ => return Ok(Copied::unsettled("Temporal has not paused it yet")),
             }
         }
-        let processed = undo_pause(&mut description);
+        // After an earlier cutover, the times until this migration were that cluster's.
+        let earliest = if source.is_locked() { self.started() } else { 0 };
+        let processed = undo_pause(&mut description).map(|time| time.max(earliest));
         // A CHASM schedule counts the pause as an update, and a schedule skips all times before its last update.
         if let Some((info, processed)) = description.info.as_mut().zip(processed) {
             info.update_time = info.update_time.map(|time| timestamp(nanos(&time).clamp(0, processed.max(0))));
@@ -123,9 +127,9 @@ impl Session<'_> {
             None => None,
         };
         self.mark_started_runs_dirty(&description).await?;
-        source.check_schedule(id, &description).await?;
+        let cutover_delay = processed.map(|time| CutoverDelay { runs_in_turn: runs_in_turn(&description, time) });
         let (description, processed) = (Some(description), Some(timestamp(processed.unwrap_or(now))));
-        let mut schedule = ImportSchedule { description, processed, ..ImportSchedule::default() };
+        let mut schedule = ImportSchedule { description, processed, cutover_delay, ..ImportSchedule::default() };
         // A cutover copies every schedule again, so earlier copies need no results, buffered actions or backfills.
         let phase = self.migration().phase();
         if phase.is_cutting_over() {
@@ -136,22 +140,30 @@ impl Session<'_> {
         match self.ctx.router.import_schedule(entity, marker_counter, schedule).await {
             Ok(()) if may_act => Ok(Copied::unsettled("its triggers and backfills run even while it is paused")),
             Ok(()) => Ok(Copied::default()),
-            Err(rejection) => Copied::rejected(entity, rejection),
+            Err(rejection) => Copied::rejected(&subject(entity), rejection),
         }
     }
 
     /// Resumes the schedules that a cutover paused, and records that.
     pub async fn resume_schedules(&self, attempt: u64) -> Result<()> {
-        let resumptions =
-            stream::iter(self.schedules(Schedules::All).await?).map(|entity| self.resume_schedule(entity));
-        resumptions.buffer_unordered(URGENT_CONCURRENCY).try_collect::<()>().await?;
+        let source = self.refresh().await?;
+        // If another cluster has begun a cutover since, they must stay paused for that one.
+        if self.check_handover(&source).is_ok() {
+            // In a locked namespace, a schedule would retry its first start for ever.
+            let schedules = if source.is_locked() { Vec::new() } else { self.schedules(Schedules::All).await? };
+            let resumptions = stream::iter(schedules).map(|entity| self.resume_schedule(entity));
+            // One that fails must not keep the others paused.
+            let first_error = |first: Result<()>, next| std::future::ready(first.and(next));
+            resumptions.buffer_unordered(URGENT_CONCURRENCY).fold(Ok(()), first_error).await?;
+            self.cancel_handover(&source).await?;
+        }
         self.change(attempt, Kind::ResumedSchedules(Done {})).await
     }
 
     /// Takes the steps that resume a schedule. Each is one write, which also changes the notes.
     async fn resume_schedule(&self, entity: EntityId) -> Result<()> {
         let (source, id) = (self.source().await?, entity.business_id());
-        let mut removed_jitter = 0;
+        let (mut removed_jitter, mut before) = (0, None);
         for _ in 0..RESUME_STEPS_MAX {
             let Some(description) = source.read_schedule(id).await? else { return Ok(()) };
             let (mut state, mut unpaused) = (state_of(&description), description.clone());
@@ -162,7 +174,9 @@ impl Session<'_> {
                     (jitter(&description) > 0 || state.limited_actions) && source.scheduler(id).await?.is_some();
                 removed_jitter = if uses_update { jitter(&description) } else { 0 };
                 // Only the resumed schedule shows where the missed times end.
-                let times = [first_missed(&source, id, &description, processed).await?, self.ctx.clock.wall()];
+                let first = first_missed(&source, id, &description, processed).await?;
+                before = description.info.clone().filter(|_| !state.limited_actions).map(|info| (first, info));
+                let times = [first, self.ctx.clock.wall()];
                 let unpause = notes(RESUMING, times, removed_jitter, &state_of(&unpaused).notes);
                 if uses_update {
                     (state.paused, state.notes) = (false, unpause);
@@ -174,7 +188,11 @@ impl Session<'_> {
                 removed_jitter = jitter;
                 let missed = [first, last_missed(&description, first, resumed)];
                 if !state.limited_actions {
-                    self.patch(&source, id, &description, backfill(missed, jitter, former)).await?;
+                    let mut patch = backfill(missed, jitter, former);
+                    for request in patch.backfill_request.iter_mut().filter(|_| runs_in_turn(&description, first)) {
+                        request.set_overlap_policy(ScheduleOverlapPolicy::BufferAll);
+                    }
+                    self.patch(&source, id, &description, patch).await?;
                     continue;
                 }
                 // Temporal does not count a backfill towards the limit.
@@ -192,6 +210,14 @@ impl Session<'_> {
                 // Its owner has replaced the notes meanwhile.
                 self.update(&source, id, description, state, Some(removed_jitter)).await?;
             } else {
+                if let Some((first, before)) = &before {
+                    let audit = || check_times(&source, id, *first, before);
+                    if let Err(error) =
+                        RETRY.with_attempts(AUDIT_ATTEMPTS).begin().run(audit, Error::is_transient).await
+                    {
+                        self.add_note(&subject(&entity), &format!("a cutover paused it and was rolled back; {error}"));
+                    }
+                }
                 return Ok(());
             }
         }
@@ -248,16 +274,19 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Marks the runs that a schedule has started recently as dirty, unless they have been copied. Listings may lack
-    /// them.
+    /// Marks the runs that a schedule has started recently, or that are running, as dirty, unless they have been
+    /// copied. Listings may lack them.
     async fn mark_started_runs_dirty(&self, description: &DescribeScheduleResponse) -> Result<()> {
-        let info = description.info.clone().unwrap_or_default();
+        let mut info = description.info.clone().unwrap_or_default();
+        let since = self.listed_before().max(self.closed_since());
+        info.recent_actions.retain(|action| action.actual_time.is_some_and(|time| nanos(&time) >= since));
+        info.running_workflows
+            .extend(info.recent_actions.into_iter().filter_map(|action| action.start_workflow_result));
         let mut missing = Vec::new();
-        for action in info.recent_actions {
-            let Some(run) = action.start_workflow_result else { continue };
-            let is_recent = action.actual_time.is_some_and(|time| nanos(&time) >= self.listed_before());
-            let entity = self.entity(EntityKind::Workflow, &run.workflow_id);
-            if is_recent && !self.inspect(&entity, &run.run_id).await?.exists {
+        for run in info.running_workflows {
+            let known = self.inspect(&self.entity(EntityKind::Workflow, &run.workflow_id), &run.run_id).await?;
+            // A deleted run must not be marked for ever, if its closed successor marks the schedule in turn.
+            if !known.exists && self.source().await?.describe(run.clone()).await?.is_some() {
                 missing.push(Relative { workflow_id: run.workflow_id, run_id: run.run_id });
             }
         }
@@ -265,9 +294,60 @@ impl Session<'_> {
     }
 }
 
+/// Undoes what a cutover or its rollback has changed in a schedule for the time being: the pause, the notes and the
+/// jitter. Returns whether there was such a change.
+pub fn undo_cutover_changes(schedule: &mut Schedule) -> bool {
+    let Some(state) = &mut schedule.state else { return false };
+    let of_step = [RESUMING, BACKFILLING, RESUMED].into_iter().find_map(|prefix| parse_notes(prefix, &state.notes));
+    let Some((_, jitter, former)) = of_step else { return undo_cutover_pause(state).is_some() };
+    state.notes = former.to_owned();
+    if let Some(spec) = schedule.spec.as_mut().filter(|spec| jitter > 0 && duration_nanos(spec.jitter.as_ref()) == 0) {
+        spec.jitter = Some(duration(jitter));
+    }
+    true
+}
+
+/// Returns whether the times that a schedule has missed since it was `paused` should run one after another. They are
+/// due together, so its overlap policy would drop all but one or two. That is right only if a workflow was running
+/// anyway.
+fn runs_in_turn(description: &DescribeScheduleResponse, paused: UnixNanos) -> bool {
+    let policy = description.schedule.as_ref().and_then(|it| it.policies).unwrap_or_default().overlap_policy();
+    let Some(info) = description.info.as_ref().filter(|_| policy != ScheduleOverlapPolicy::AllowAll) else {
+        return false;
+    };
+    let has_just_started = info.overlap_skipped == 0 && last_action(description) >= paused - JUST_STARTED_NANOS;
+    info.buffer_size == 0 && (info.running_workflows.is_empty() || has_just_started)
+}
+
+/// Compares the times of a resumed schedule from `first` on with its actions since it had the info `before`.
+async fn check_times(source: &Source, id: &str, first: UnixNanos, before: &ScheduleInfo) -> Result<()> {
+    let Some(now) = source.read_schedule(id).await?.filter(|it| !state_of(it).paused).and_then(|it| it.info) else {
+        return Ok(());
+    };
+    let Some(last) =
+        now.future_action_times.first().map(|next| nanos(next) - NANOS_PER_MS).filter(|last| *last >= first)
+    else {
+        return Ok(());
+    };
+    let due = matching_times(source, id, first - NANOS_PER_MS, last).await?.len();
+    match lost_times(due, before, &now) {
+        0 => Ok(()),
+        lost => Err(Error::Transient(format!(
+            "{lost} of its {due} times since {} have not run; backfill those",
+            timestamp(first)
+        ))),
+    }
+}
+
+/// Returns how many of the `due` times between two infos were not started, buffered, or skipped by the overlap policy.
+fn lost_times(due: usize, before: &ScheduleInfo, after: &ScheduleInfo) -> usize {
+    let handled = |info: &ScheduleInfo| info.action_count + info.buffer_size + info.overlap_skipped;
+    due.saturating_sub(usize::try_from(handled(after) - handled(before)).unwrap_or(0))
+}
+
 /// If a cutover has paused a schedule with this state, restores the former state. Returns the time up to which it had
 /// run, and whether it had buffered actions.
-pub fn undo_cutover_pause(state: &mut ScheduleState) -> Option<(UnixNanos, bool)> {
+fn undo_cutover_pause(state: &mut ScheduleState) -> Option<(UnixNanos, bool)> {
     let (record, former) = state.notes.strip_prefix(PAUSED).filter(|_| state.paused)?.split_once("):")?;
     let had_buffer = record.ends_with(BUFFERED);
     let processed = record.trim_end_matches(BUFFERED).parse::<i64>().ok()?.checked_mul(NANOS_PER_MS)?;
@@ -276,15 +356,15 @@ pub fn undo_cutover_pause(state: &mut ScheduleState) -> Option<(UnixNanos, bool)
     Some((processed, had_buffer))
 }
 
-/// Returns the notes with which to pause a schedule, and the size of the former ones. Returns `None` if it takes no
-/// further action anyway: Temporal would delete such a schedule when it is resumed.
-fn pause_notes(description: &DescribeScheduleResponse, now: UnixNanos) -> Option<(String, usize)> {
+/// Returns the notes with which to pause a schedule. Returns `None` if it takes no further action anyway:
+/// Temporal would delete such a schedule when it is resumed.
+fn pause_notes(description: &DescribeScheduleResponse, now: UnixNanos) -> Option<String> {
     let state = state_of(description);
     let info = description.info.as_ref().filter(|_| !state.paused)?;
     // The next time is by Temporal's clock, so a clock here that is ahead skips none.
     let processed_ms = now.min(nanos(info.future_action_times.first()?) - NANOS_PER_MS) / NANOS_PER_MS;
     let buffered = if info.buffer_size > 0 { BUFFERED } else { "" };
-    Some((format!("{PAUSED}{processed_ms}{buffered}): {}", state.notes), state.notes.len()))
+    Some(format!("{PAUSED}{processed_ms}{buffered}): {}", state.notes))
 }
 
 /// If a cutover paused the schedule, gives it its former state, and returns the time up to which it had run.
@@ -382,7 +462,9 @@ async fn matching_times(source: &Source, id: &str, after: UnixNanos, last: UnixN
 
 /// Returns the patch that backfills a range, which may be empty, and restores the `former` notes if that is all.
 fn backfill([first, last]: [UnixNanos; 2], jitter: i64, former: &str) -> SchedulePatch {
-    let (start_time, end_time) = (Some(timestamp(first)), Some(timestamp(last)));
+    // In older releases, a backfill excludes its start.
+    let start = if is_of_spec(first) { first - NANOS_PER_MS } else { first };
+    let (start_time, end_time) = (Some(timestamp(start)), Some(timestamp(last)));
     let missed = BackfillRequest { start_time, end_time, ..BackfillRequest::default() };
     let needs_update = former.is_empty() || jitter > 0;
     SchedulePatch {
@@ -421,8 +503,6 @@ fn last_action(description: &DescribeScheduleResponse) -> UnixNanos {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleInfo};
-
     use super::*;
 
     const SECOND: i64 = 1_000 * NANOS_PER_MS;
@@ -439,7 +519,7 @@ mod tests {
     fn undoing_a_pause_restores_the_state_and_skips_no_time() {
         let before = ScheduleState { notes: "owner (a): b".into(), ..ScheduleState::default() };
         for (now, processed) in [(50 * SECOND, 50 * SECOND), (70 * SECOND, 60 * SECOND - NANOS_PER_MS)] {
-            let (notes, _) = pause_notes(&described(before.clone()), now).unwrap();
+            let notes = pause_notes(&described(before.clone()), now).unwrap();
             let mut state = ScheduleState { paused: true, notes, ..ScheduleState::default() };
             assert_eq!(undo_cutover_pause(&mut state), Some((processed, false)));
             assert_eq!(state, before);
@@ -469,5 +549,28 @@ mod tests {
         let text = notes(RESUMING, [SECOND, 2 * SECOND], 3 * SECOND, "owner (a): b");
         assert_eq!(parse_notes(RESUMING, &text), Some(([SECOND, 2 * SECOND], 3 * SECOND, "owner (a): b")));
         assert_eq!(parse_notes(RESUMED, &text), None);
+    }
+
+    #[test]
+    fn a_schedule_that_was_read_during_a_rollback_gets_its_notes_and_jitter_back() {
+        let state = Some(ScheduleState { notes: notes(RESUMING, [1, 2], SECOND, "mine"), ..ScheduleState::default() });
+        let mut schedule = Schedule { state, spec: Some(Default::default()), ..Schedule::default() };
+        assert!(undo_cutover_changes(&mut schedule) && !undo_cutover_changes(&mut schedule));
+        assert_eq!((&*schedule.state.unwrap().notes, schedule.spec.unwrap().jitter), ("mine", Some(duration(SECOND))));
+    }
+
+    #[test]
+    fn delayed_times_run_in_turn_unless_a_workflow_was_running_anyway() {
+        let mut description = described(ScheduleState::default());
+        assert!(runs_in_turn(&description, 50 * SECOND));
+        description.info.as_mut().unwrap().running_workflows.push(Default::default());
+        assert!(runs_in_turn(&description, SECOND) && !runs_in_turn(&description, 50 * SECOND));
+    }
+
+    #[test]
+    fn a_time_is_lost_unless_it_was_started_buffered_or_skipped_for_an_overlap() {
+        let before = ScheduleInfo { action_count: 5, ..ScheduleInfo::default() };
+        let after = ScheduleInfo { action_count: 6, buffer_size: 1, overlap_skipped: 1, ..ScheduleInfo::default() };
+        assert_eq!([2, 3, 4].map(|due| lost_times(due, &before, &after)), [0, 0, 1]);
     }
 }

@@ -1,6 +1,6 @@
 //! One leader's work on one namespace: which step comes next, and what the steps share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -18,8 +18,9 @@ use tokio::sync::{Notify, Semaphore};
 use super::copier::{Deferral, URGENT_CONCURRENCY};
 use super::error::Backoff;
 use super::report::{Operation, Progress};
+use super::stalls::Stalls;
 use super::{Assignment, Context, Error, Result, call_deadline};
-use crate::source::{Api, Metadata, Source};
+use crate::source::{Api, Metadata, Names, Queue, Source};
 use crate::temporal::Client;
 use crate::throttled::{Caller, Throttled};
 
@@ -38,6 +39,10 @@ pub(super) struct Session<'a> {
     pub report_due: Notify,
     /// The dirty entities that background passes skip for a while, by encoded id.
     pub deferrals: Mutex<BTreeMap<String, Deferral>>,
+    pub stalls: Mutex<Stalls>,
+    pub names: Names,
+    /// The schedules that old runs have named, and that have been marked dirty for that.
+    pub named_schedules: Mutex<BTreeSet<String>>,
     assignment: Assignment,
     source: Mutex<Option<Source>>,
     metadata_lock: tokio::sync::Mutex<()>,
@@ -46,6 +51,7 @@ pub(super) struct Session<'a> {
 /// What a session does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
+    CommitWithoutTemporal,
     RollBack,
     ResumeSchedules,
     CopyAndCutOver,
@@ -54,15 +60,26 @@ enum Step {
 }
 
 impl<'a> Session<'a> {
-    pub fn new(ctx: &'a Context, namespace: &Namespace, assignment: Assignment, memory: &'a Semaphore) -> Self {
+    pub fn new(
+        ctx: &'a Context,
+        namespace: &Namespace,
+        assignment: Assignment,
+        names: Names,
+        memory: &'a Semaphore,
+    ) -> Self {
+        let progress = namespace.migration.as_deref().map(Progress::resume).unwrap_or_default();
+        progress.counts.nexus_endpoints.iter().for_each(|name| names.add_endpoint(name));
         Self {
             ctx,
             id: namespace.id.clone(),
             name: namespace.name.clone(),
             memory,
-            progress: Mutex::new(namespace.migration.as_deref().map(Progress::resume).unwrap_or_default()),
+            progress: Mutex::new(progress),
             report_due: Notify::new(),
             deferrals: Mutex::default(),
+            stalls: Mutex::default(),
+            names,
+            named_schedules: Mutex::default(),
             assignment,
             source: Mutex::default(),
             metadata_lock: tokio::sync::Mutex::default(),
@@ -91,7 +108,12 @@ impl<'a> Session<'a> {
         if step != Step::RollBack {
             *failure = None;
         }
+        if matches!(step, Step::CopyAndCutOver | Step::Watch | Step::Idle) {
+            // These last long, and report their own errors.
+            self.record_outcome(Operation::Step, None);
+        }
         match step {
+            Step::CommitWithoutTemporal => self.commit_without_temporal(migration.attempt).await,
             Step::RollBack => self.roll_back(&migration, failure.clone()).await,
             Step::ResumeSchedules => self.resume_schedules(migration.attempt).await,
             Step::CopyAndCutOver => {
@@ -130,6 +152,11 @@ impl<'a> Session<'a> {
         self.started().saturating_sub(LAG_NANOS_MAX)
     }
 
+    /// Returns the time before which closed runs stay behind, or 0.
+    pub fn closed_since(&self) -> UnixNanos {
+        self.assignment.options.closed_since
+    }
+
     /// Returns the address of an entity. It has no namespace name, like all of the cluster's own calls.
     pub fn entity(&self, kind: EntityKind, business_id: &str) -> EntityId {
         EntityId::new(&self.id, "", kind, business_id)
@@ -152,7 +179,7 @@ impl<'a> Session<'a> {
             Some(known) => known.refresh().await?,
             None => {
                 let api = if self.assignment.options.uses_public_api { Api::Public } else { Api::Admin };
-                Source::open(self.connect()?, api).await?
+                Source::open(self.connect()?, api, self.names.clone()).await?
             }
         };
         if source.namespace_id() != self.id {
@@ -168,16 +195,17 @@ impl<'a> Session<'a> {
         Ok(source)
     }
 
-    /// Copies worker deployments or the configurations of task queues.
-    pub async fn copy_metadata(&self, part: Metadata<'_>) -> Result<()> {
+    /// Copies worker deployments or the configurations of task queues. Returns the queues that it has read.
+    pub async fn copy_metadata(&self, part: Metadata<'_>) -> Result<Vec<Queue>> {
         // Deployments and task queue configurations have no version, so the lock keeps an older read from overwriting a
         // newer one.
         let _lock = self.metadata_lock.lock().await;
         let (source, view) = (self.source().await?, self.ctx.meta.view());
-        for change in source.metadata_changes(&view, part).await? {
+        let (changes, queues) = source.metadata_changes(&view, part).await?;
+        for change in changes {
             Box::pin(self.ctx.meta.call(change, call_deadline())).await?;
         }
-        Ok(())
+        Ok(queues)
     }
 
     /// Returns how many runs to read at a time, so that the rate is the limit even if Temporal takes 30 ms per call.
@@ -195,6 +223,7 @@ impl<'a> Session<'a> {
 /// Chooses the next step. A cutover runs within one step, so one that the record shows between steps was interrupted.
 fn next_step(migration: &Migration) -> Step {
     match migration.phase() {
+        Phase::Sealed if migration.is_without_temporal() => Step::CommitWithoutTemporal,
         phase if phase.is_cutting_over() => Step::RollBack,
         _ if migration.has_paused_schedules => Step::ResumeSchedules,
         Phase::Copying => Step::CopyAndCutOver,

@@ -1,7 +1,7 @@
 //! Begins a migration, on the node that the operator called.
 
 use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::{duration, timestamp};
+use bristlecone_machine::time::{duration, duration_nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Migration, Options, Phase, StartMigrationRequest};
 use bristlecone_proto::node::list_remains;
@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Context, summary};
-use crate::source::{self, Api, Source};
+use crate::source::{self, Api, Handover, Names, Source};
 use crate::temporal::Client;
 
 /// The default of `Options.rate`: a fifth of what one of Temporal's frontends allows by default.
@@ -25,8 +25,8 @@ impl Context {
     /// Creates the held namespace, or changes the credentials and the rate of its migration. Returns the namespace.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if Temporal cannot be read, or a namespace of that name has data here. `UNAVAILABLE` if
-    /// the cluster cannot commit.
+    /// `FAILED_PRECONDITION` if Temporal cannot be read or has handed the namespace over, or a namespace of that name
+    /// has data here. `UNAVAILABLE` if the cluster cannot commit.
     pub fn start(
         &self,
         request: StartMigrationRequest,
@@ -42,7 +42,7 @@ impl Context {
             {
                 return Err(reply::failed_precondition(summary(known)));
             }
-            let endpoint = request.source.unwrap_or_default();
+            let endpoint = request.source.clone().unwrap_or_default();
             let connection = self.dialer.dial(&endpoint).map_err(|status| reply::invalid_argument(status.message()))?;
             let unreadable = |problem: String| {
                 let (name, address) = (&request.namespace, &endpoint.address);
@@ -51,18 +51,29 @@ impl Context {
                 ))
             };
             let api = if request.public_api { Api::Public } else { Api::Admin };
-            let source = timeout_at(deadline, Source::open(Client::new(connection, &request.namespace), api))
-                .await
-                .map_err(|_| unreadable("it did not respond in time".into()))?
-                .map_err(|error: source::Error| unreadable(error.to_string()))?;
+            let source =
+                timeout_at(deadline, Source::open(Client::new(connection, &request.namespace), api, Names::default()))
+                    .await
+                    .map_err(|_| unreadable("it did not respond in time".into()))?
+                    .map_err(|error: source::Error| unreadable(error.to_string()))?;
             if source.namespace().name != request.namespace {
                 return Err(unreadable("it describes a namespace with another name".into()));
             }
-            let running = local.as_ref().filter(|local| local.migration_phase().is_importing());
-            let known_rate = running.and_then(|local| Some(local.migration.as_ref()?.options?.rate));
-            let rate = if request.rate == 0 { known_rate.unwrap_or(RATE_DEFAULT) } else { request.rate };
-            let options = Some(Options { rate, uses_public_api: request.public_api, ..Options::default() });
-            let migration = Migration { endpoint: Some(endpoint), options, ..Migration::default() };
+            let handed_over = source.check_handover(&self.meta.view().cluster.cluster_id);
+            // If this cluster serves the namespace, beginning fails with a better message, and the record must stay.
+            let is_served =
+                local.as_ref().is_some_and(|it| it.id == source.namespace_id() && !it.migration_phase().is_held());
+            let is_restored = local.as_ref().is_some_and(|it| it.migration_phase() == Phase::Suspended);
+            let refusal = handed_over.clone().filter(|_| !(request.take_over || is_restored || is_served));
+            if let Some(finding) = source.check_server().into_iter().chain(refusal).next() {
+                return Err(unreadable(source::Error::Refused(finding).to_string()));
+            }
+            let running = local.as_ref().filter(|local| local.migration_phase().is_importing() || is_restored);
+            let known = running.and_then(|local| local.migration.as_ref()?.options);
+            let options = Some(options(&request, known, self.clock.wall())?);
+            let has_paused_schedules = handed_over.is_some();
+            let migration =
+                Migration { endpoint: Some(endpoint.clone()), options, has_paused_schedules, ..Migration::default() };
             let namespace = Namespace {
                 migration: Some(Box::new(migration)),
                 created: Some(timestamp(self.clock.wall())),
@@ -72,6 +83,9 @@ impl Context {
                 Some(local) => self.delete_if_empty(local, deadline).await?,
                 None => String::new(),
             };
+            if handed_over.is_some() && !is_served {
+                source.record_handover(&Handover::None).await.map_err(|error| unreadable(error.to_string()))?;
+            }
             let begin = Kind::Begin(Begin { namespace: Some(namespace), replaces });
             self.meta.change_migration("", 0, begin, deadline).await
         })
@@ -119,5 +133,32 @@ impl Context {
     /// Returns whether a namespace has no run and no schedule.
     async fn is_empty(&self, namespace_id: &str, deadline: Instant) -> Result<bool, Rejection> {
         self.data.is_empty(namespace_id, list_remains::Table::Runs, deadline).await
+    }
+}
+
+/// Returns the options of a request. Those that it leaves out stay as they are `known` from a running migration.
+fn options(request: &StartMigrationRequest, known: Option<Options>, now: i64) -> Result<Options, Rejection> {
+    let known = known.unwrap_or(Options { rate: RATE_DEFAULT, ..Options::default() });
+    let closed_since = match request.closed_within.as_ref().map(|time| duration_nanos(Some(time))) {
+        Some(..0) => {
+            return Err(reply::invalid_argument("the time within which runs have closed must not be negative"));
+        }
+        Some(within) => now.saturating_sub(within).max(0),
+        None => known.closed_since,
+    };
+    let rate = if request.rate == 0 { known.rate } else { request.rate };
+    Ok(Options { rate, closed_since, uses_public_api: request.public_api, ..Options::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_start_keeps_the_options_that_it_leaves_out() {
+        let request = StartMigrationRequest { rate: 7, closed_within: Some(duration(30)), ..Default::default() };
+        let first = options(&request, None, 100).unwrap();
+        assert_eq!((first.rate, first.closed_since), (7, 70));
+        assert_eq!(options(&StartMigrationRequest::default(), Some(first), 200), Ok(first));
     }
 }

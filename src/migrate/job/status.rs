@@ -19,6 +19,9 @@ pub fn summary(migration: &Migration) -> String {
     let remote = |next: &str| format!("Temporal at {address} owns the namespace. {next}");
     let local = |next: &str| format!("This cluster owns the namespace. {next}");
     match migration.phase() {
+        Phase::Copying if is_requested && migration.findings.iter().any(|it| it.kind() == Kind::DirectWorker) => {
+            remote("A cutover was requested, and waits up to 70s to see whether the direct workers have stopped.")
+        }
         Phase::Copying if is_requested => remote("A cutover was requested, and begins after a full comparison."),
         Phase::Copying if is_copied => remote(
             "Its calls are forwarded, and the copy follows it. Point all clients and workers at this cluster, and \
@@ -29,7 +32,9 @@ pub fn summary(migration: &Migration) -> String {
         Phase::Draining => remote("The cutover is waiting for the workers' polls to end."),
         Phase::Paused | Phase::Sealed => remote("Calls wait while the cutover copies the last changes."),
         Phase::Watching => local(&format!("Temporal at {address} is watched for clients that still write there.")),
-        Phase::Completed => local(&format!("It was moved from Temporal at {address}.")),
+        Phase::Completed => {
+            local(&format!("It was moved from Temporal at {address}. Revoke the migration's credentials there."))
+        }
         Phase::Discarding => remote("The migration was aborted. Calls are forwarded, and the copy is being deleted."),
         Phase::Forwarding => remote(
             "The migration was aborted, but calls are still forwarded. Point all clients and workers at Temporal, \
@@ -109,11 +114,14 @@ fn blocker(migration: &Migration) -> Option<String> {
     error.or_else(|| refused.map(|finding| format!("{}: {}", finding.subject, finding.message)))
 }
 
-/// Returns a recent direct write that came too late to be copied.
+/// Returns a recent direct write that came too late to be copied, or a direct poll after the cutover.
 fn late_write(migration: &Migration, now: UnixNanos) -> Option<&Finding> {
     let is_local = matches!(migration.phase(), Phase::Watching | Phase::Completed);
     let since = now.saturating_sub(LATE_WRITE_NANOS);
-    migration.findings.iter().find(|it| is_local && it.kind() == Kind::DirectWriter && time_of(it) > since)
+    migration
+        .findings
+        .iter()
+        .find(|it| is_local && matches!(it.kind(), Kind::DirectWriter | Kind::DirectWorker) && time_of(it) > since)
 }
 
 #[cfg(test)]

@@ -11,11 +11,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bristlecone_engine::metadata::{MetaView, endpoints};
 use bristlecone_machine::schedule::{NAMESPACE_DIVISION, WORKFLOW_TYPE};
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportProgress};
-use bristlecone_proto::migration::{Cutover, ImportPosition, Migration, finding};
+use bristlecone_proto::migration::{Cutover, Finding, ImportPosition, Migration, finding};
 use bristlecone_proto::record::Visibility;
 use bristlecone_query::Filter;
 use bristlecone_storage::runtime::UnixNanos;
@@ -28,6 +29,7 @@ use super::copier::{URGENT_CONCURRENCY, Urgency};
 use super::report::{LIST_MAX, message_of, new_finding};
 use super::schedules::Schedules;
 use super::session::{LAG_NANOS_MAX, Session};
+use super::workers::Workers;
 use super::{Error, Result, call_deadline};
 use crate::source::{Listed, Listing, Metadata};
 
@@ -70,6 +72,8 @@ pub(super) enum Expect {
 impl Session<'_> {
     /// Sweeps periodically, and serves the requests for a verification, until a cutover is requested.
     pub async fn sweep_until_cutover(&self) -> Compared {
+        // The number of the cutover's request, and when this leader first saw it.
+        let mut requested = None;
         loop {
             let (migration, began, timer) = (self.migration(), self.ctx.clock.wall(), Instant::now());
             // A request needs a sweep that began after it, so it does not wait for this one.
@@ -81,14 +85,27 @@ impl Session<'_> {
             }
             let pause = (timer.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN);
             if let Some(request) = migration.verification.as_ref().filter(|request| request.finished.is_none()) {
-                self.verify(migration.attempt, request.number).await;
+                self.verify(migration.attempt, request.number, began).await;
             }
             if let Some(request) = migration.cutover.filter(|request| request.finished.is_none()) {
-                return Compared { request, began };
+                let (_, since) = requested.filter(|(number, _)| *number == request.number).unwrap_or((0, began));
+                requested = Some((request.number, since));
+                if !self.awaits_workers(&request, since) {
+                    return Compared { request, began };
+                }
+                sleep(PAUSE_MIN).await;
             }
             self.retry_forever(|| self.report()).await;
             let _ = timeout(pause, self.requested()).await;
         }
+    }
+
+    /// Returns whether the outcome of a cutover depends on workers that may or may not have stopped.
+    fn awaits_workers(&self, request: &Cutover, requested: UnixNanos) -> bool {
+        let progress = self.progress.lock();
+        !request.ignores_direct_workers
+            && progress.refusal().is_none()
+            && Workers::of(&progress.workers, requested) == Workers::Undecided
     }
 
     async fn requested(&self) {
@@ -122,17 +139,22 @@ impl Session<'_> {
         self.copy_closed(began, expect).await;
         // A cutover copies all of them again.
         self.mark_schedules_dirty(Schedules::Unpaired).await;
-        self.retry_forever(|| self.check_namespace()).await;
-        if is_first {
+        if is_first || has_request(&self.migration()) {
+            // The check below needs the task queues and endpoints of the dirty workflows too.
+            self.deferrals.lock().clear();
             self.retry_forever(|| self.pass(Urgency::Background)).await;
         }
+        self.retry_forever(|| self.check_namespace()).await;
         self.count_copies().await;
         self.progress.lock().counts.is_first_pass_done = true;
     }
 
     /// Finishes the listing of closed runs that was interrupted, if any, and then makes one for this sweep.
     async fn copy_closed(&self, began: UnixNanos, expect: Expect) {
-        let mut position = self.progress.lock().counts.import_position.clone().unwrap_or_default();
+        let (saved, closed_since) = (self.progress.lock().counts.import_position.clone(), self.closed_since());
+        let mut position = saved
+            .filter(|saved| saved.closed_since == closed_since)
+            .unwrap_or(ImportPosition { closed_since, ..ImportPosition::default() });
         let mut is_resumed = !position.page_token.is_empty();
         loop {
             let listing = closed_listing(&position);
@@ -204,22 +226,35 @@ impl Session<'_> {
     /// Copies a workflow and its `named` runs now, or else marks it dirty, so that the copier retries and reports the
     /// error.
     async fn copy_or_mark_dirty(&self, entity: EntityId, named: Vec<String>, seen: Option<ImportProgress>) {
-        let outcome = self.copy(&entity, named.clone(), 0, seen).await;
-        if !outcome.is_ok_and(|copied| copied.unsettled.is_none()) {
-            self.retry_forever(|| self.mark_dirty(&entity, named.clone())).await;
-        }
+        let remaining = match self.copy(&entity, named.clone(), 0, seen).await {
+            Ok(copied) if copied.is_complete() => return,
+            Ok(copied) => copied.remaining(named),
+            Err(_) => named,
+        };
+        self.retry_forever(|| self.mark_dirty(&entity, remaining.clone())).await;
     }
 
     /// Copies the deployments, and looks for what cannot move and belongs to no run or schedule.
     async fn check_namespace(&self) -> Result<()> {
-        let mut checked = Vec::new();
-        match self.copy_metadata(Metadata::All).await {
-            Err(Error::Refused { subject, message }) => {
-                checked.push(new_finding(finding::Kind::Refused, &subject, &message, None));
+        let (source, read) = (self.source().await?, self.ctx.clock.wall());
+        let queues = self.copy_metadata(Metadata::All).await?;
+        self.find_direct_workers(&queues, read).await?;
+        // An operator has taken the namespace over from an earlier cutover, so Temporal serves it again.
+        if queues.iter().any(|queue| queue.is_locked) && self.check_handover(&self.refresh().await?).is_ok() {
+            for name in
+                queues.into_iter().filter(|queue| queue.is_locked).map(|queue| queue.key.name).collect::<Vec<_>>()
+            {
+                source.unlock_queue(&name).await?;
             }
-            outcome => outcome?,
         }
-        for it in self.source().await?.check().await? {
+        let mut checked = unusable_endpoints(&self.ctx.meta.view(), &self.id, self.names.endpoints());
+        if self.closed_since() > 0 {
+            let since = timestamp(self.closed_since());
+            let message =
+                format!("those from before {since} stay in Temporal, so their workflow ids count as unused here");
+            checked.push(new_finding(finding::Kind::Note, "closed runs", &message, None));
+        }
+        for it in source.check().await?.into_iter().chain(source.check_handover(&self.cluster_id())) {
             let kind = if it.is_blocking { finding::Kind::Refused } else { finding::Kind::Note };
             checked.push(new_finding(kind, &it.subject, &message_of(&it), None));
         }
@@ -232,9 +267,10 @@ impl Session<'_> {
     /// Updates the number of runs in Temporal. Not every visibility store can count.
     async fn count_runs(&self) {
         let Ok(source) = self.source().await else { return };
-        if let (Ok(open), Ok(closed)) =
-            (source.count_runs(Listing::Open).await, source.count_runs(Listing::Closed).await)
-        {
+        if let (Ok(open), Ok(closed)) = (
+            source.count_runs(Listing::Open).await,
+            source.count_runs(Listing::closed_since(self.closed_since())).await,
+        ) {
             self.progress.lock().counts.runs_total = open + closed;
         }
     }
@@ -266,19 +302,36 @@ impl Session<'_> {
     }
 }
 
+/// Returns a blocker for each of the Nexus endpoints with these names that the namespace could not call here.
+fn unusable_endpoints(view: &MetaView, namespace_id: &str, names: Vec<String>) -> Vec<Finding> {
+    let blocker = |name: String| {
+        let message = match endpoints::find(view, &name) {
+            Some(endpoint) if endpoints::allows(view, &endpoint.id, namespace_id) => return None,
+            Some(_) => {
+                "workflows have called it, but the namespace may not do so in this cluster; add it to its callers"
+            }
+            None => "workflows have called it, but this cluster lacks it; create it here",
+        };
+        Some(new_finding(finding::Kind::Refused, &format!("Nexus endpoint {name}"), message, None))
+    };
+    names.into_iter().filter_map(blocker).collect()
+}
+
 fn closed_listing(position: &ImportPosition) -> Listing {
-    match position.listed {
-        0 => Listing::Closed,
-        listed => Listing::ClosedSince(timestamp(listed.saturating_sub(LAG_NANOS_MAX))),
-    }
+    Listing::closed_since(position.listed.saturating_sub(LAG_NANOS_MAX).max(position.closed_since))
 }
 
 /// Returns the position after a page of closed runs that was read in a sweep which `began` then.
 fn after_page(position: &ImportPosition, began: UnixNanos, next: Option<Bytes>) -> ImportPosition {
     let began = if position.page_token.is_empty() { began } else { position.began };
     match next {
-        Some(page_token) => ImportPosition { listed: position.listed, began, page_token },
-        None => ImportPosition { listed: began - began.rem_euclid(LISTED_STEP_NANOS), ..ImportPosition::default() },
+        Some(page_token) => ImportPosition { began, page_token, ..*position },
+        None => ImportPosition {
+            listed: began - began.rem_euclid(LISTED_STEP_NANOS),
+            began: 0,
+            page_token: Bytes::new(),
+            ..*position
+        },
     }
 }
 

@@ -1,22 +1,33 @@
-//! Compares the history of every copied run with its original, and marks it dirty if they differ.
+//! Compares every run with its copy, and marks it dirty if they differ.
+//!
+//! # Contract
+//! A verification must not repeat the copier's mistakes. So it lists all of Temporal's runs anew, and compares what the
+//! public API shows an application on each side, where the copier reads Temporal's stored state.
+
+use std::collections::BTreeSet;
 
 use bristlecone_engine::routing::EventOrder;
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::{EntityId, ImportProgress};
-use bristlecone_proto::migration::{Verification, finding};
+use bristlecone_proto::migration::{Finding, Verification, finding};
 use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::record::Visibility;
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeWorkflowExecutionRequest, DescribeWorkflowExecutionResponse,
+};
 use bristlecone_proto::{EntityKind, Message};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 
 use super::copier::{Urgency, subject};
 use super::report::{LIST_MAX, new_finding};
-use super::session::Session;
+use super::session::{LAG_NANOS_MAX, Session};
 use super::sweep::Copies;
 use super::{Error, Result, call_deadline};
-use crate::source::Run;
+use crate::source::{Listed, Listing, Run, search_attributes};
 
 const PAGE_EVENTS: u32 = 1_000;
 
@@ -29,9 +40,9 @@ enum Verdict {
 }
 
 impl Session<'_> {
-    /// Runs the verification with this number, and records its result. It must follow a sweep, after which each of
-    /// Temporal's runs is copied or has a dirty marker.
-    pub async fn verify(&self, attempt: u64, number: u64) {
+    /// Runs the verification with this number, and records its result. It must follow a sweep, which began at
+    /// `swept`.
+    pub async fn verify(&self, attempt: u64, number: u64, swept: i64) {
         self.retry_forever(|| self.pass(Urgency::Urgent)).await;
         let refused = self.progress.lock().refused.len() as u64;
         let mut result = Verification { number, runs_different: refused, ..Verification::default() };
@@ -39,18 +50,19 @@ impl Session<'_> {
         while let Some(position) = after {
             let (runs, next) = self.retry_forever(|| self.copies(Copies::Runs, position.clone())).await;
             let verdicts = stream::iter(runs).map(|run| self.verify_run(run));
-            for verdict in verdicts.buffer_unordered(self.concurrency()).collect::<Vec<_>>().await {
-                match verdict {
-                    Verdict::Equal => result.runs_equal += 1,
-                    Verdict::Behind => result.runs_behind += 1,
-                    Verdict::Different { subject, message } => {
-                        result.runs_different += 1;
-                        differences.push(new_finding(finding::Kind::Difference, &subject, &message, None));
-                    }
-                }
-            }
-            differences.truncate(LIST_MAX);
+            count(verdicts.buffer_unordered(self.concurrency()).collect().await, &mut result, &mut differences);
             after = next;
+        }
+        for listing in [Listing::Open, Listing::closed_since(self.closed_since())] {
+            let mut token = Some(Bytes::new());
+            while let Some(position) = token {
+                let (runs, next) = self.retry_forever(|| self.listed(listing, position.clone())).await;
+                let find = |run: Listed| async move { self.retry_forever(|| self.find_copy(&run, swept)).await };
+                let verdicts: Vec<_> =
+                    stream::iter(runs).map(find).buffer_unordered(self.concurrency()).collect().await;
+                count(verdicts.into_iter().flatten().collect(), &mut result, &mut differences);
+                token = next;
+            }
         }
         self.progress.lock().differences = differences;
         self.retry_forever(|| self.report()).await;
@@ -68,25 +80,49 @@ impl Session<'_> {
         self.retry_forever(attempt).await
     }
 
+    /// Returns a verdict if the copy lacks a listed run, and marks it dirty.
+    async fn find_copy(&self, run: &Listed, swept: i64) -> Result<Option<Verdict>> {
+        let entity = self.entity(EntityKind::Workflow, &run.workflow_id);
+        let copy = self.inspect(&entity, &run.run_id).await?;
+        let execution = WorkflowExecution { workflow_id: run.workflow_id.clone(), run_id: run.run_id.clone() };
+        // The copier reports on a dirty workflow, and a listing may still have a deleted run.
+        if copy.exists || copy.dirty_marker.is_some() || self.source().await?.describe(execution).await?.is_none() {
+            return Ok(None);
+        }
+        self.mark_dirty(&entity, vec![run.run_id.clone()]).await?;
+        let is_old = run.close_time.is_some_and(|time| nanos(&time) < swept.saturating_sub(LAG_NANOS_MAX));
+        let message = format!("run {} was missing, because Temporal listed it late, so it is copied now", run.run_id);
+        Ok(Some(if is_old { Verdict::Different { subject: subject(&entity), message } } else { Verdict::Behind }))
+    }
+
     /// Compares one run, and marks it dirty unless it is equal.
     async fn compare(&self, entity: &EntityId, run_id: &str) -> Result<Verdict> {
+        let execution = WorkflowExecution { workflow_id: entity.business_id().to_owned(), run_id: run_id.to_owned() };
         // The copy is read first, so the original is never older.
-        let copy = self.inspect(entity, run_id).await?;
-        let original = self.source().await?.read_run(entity.business_id(), run_id).await?;
-        let difference = match original.filter(|_| copy.exists) {
-            Some(original) => match self.first_difference(entity, &original, &copy).await? {
-                None if copy.next_event_id == original.next_event_id => return Ok(Verdict::Equal),
-                difference => difference,
-            },
-            None => None,
-        };
+        let (source, copy) = (self.source().await?, self.inspect(entity, run_id).await?);
+        let mut difference = None;
+        if copy.exists {
+            let describe =
+                DescribeWorkflowExecutionRequest { namespace: self.name.clone(), execution: Some(execution.clone()) };
+            let ours = self.ctx.router.call(entity, describe, call_deadline()).await?;
+            if let Some(theirs) = source.describe(execution).await? {
+                let (in_state, original) = (state_difference(&ours, &theirs), source.run_of(theirs));
+                let is_current =
+                    (copy.transitions, copy.next_event_id) == (original.transitions, original.next_event_id);
+                let event = self.first_difference(entity, &original, &copy).await?.map(|id| format!("event {id}"));
+                difference = event.or(in_state.filter(|_| is_current && !copy.is_unsettled).map(str::to_owned));
+                if difference.is_none() && copy.next_event_id == original.next_event_id {
+                    return Ok(Verdict::Equal);
+                }
+            }
+        }
         self.mark_dirty(entity, vec![run_id.to_owned()]).await?;
-        let Some(event_id) = difference else { return Ok(Verdict::Behind) };
+        let Some(part) = difference else { return Ok(Verdict::Behind) };
         let counter = self.inspect(entity, run_id).await?.dirty_marker.map_or(0, |marker| marker.counter);
         self.ctx.router.remove_copy(entity, run_id, counter).await?;
         // The copier may have cleared the first marker before the removal.
         self.mark_dirty(entity, vec![run_id.to_owned()]).await?;
-        let message = format!("event {event_id} of run {run_id} differed from Temporal's, so the run is copied again");
+        let message = format!("{part} of run {run_id} differed from Temporal's, so the run is copied again");
         Ok(Verdict::Different { subject: subject(entity), message })
     }
 
@@ -95,7 +131,7 @@ impl Session<'_> {
         if copy.next_event_id > run.next_event_id {
             return Ok(Some(run.next_event_id));
         }
-        let (source, _memory) = (self.source().await?, self.memory_for(run).await);
+        let (source, _memory) = (self.source().await?.public(), self.memory_for(run).await);
         let (mut history, mut ours) = (source.history(run, 1), Vec::new().into_iter());
         while let Some(batches) = history.next().await? {
             let events: Vec<HistoryEvent> = batches.into_iter().flat_map(|batch| batch.events).collect();
@@ -132,10 +168,53 @@ impl Session<'_> {
     }
 }
 
-/// Clears the field that an import may fill in.
+fn count(verdicts: Vec<Verdict>, result: &mut Verification, differences: &mut Vec<Finding>) {
+    for verdict in verdicts {
+        match verdict {
+            Verdict::Equal => result.runs_equal += 1,
+            Verdict::Behind => result.runs_behind += 1,
+            Verdict::Different { subject, message } => {
+                result.runs_different += 1;
+                differences.push(new_finding(finding::Kind::Difference, &subject, &message, None));
+            }
+        }
+    }
+    differences.truncate(LIST_MAX);
+}
+
+/// Returns the first part of the state in which two descriptions of a run differ.
+fn state_difference(
+    ours: &DescribeWorkflowExecutionResponse,
+    theirs: &DescribeWorkflowExecutionResponse,
+) -> Option<&'static str> {
+    let [ours, theirs] = [ours, theirs].map(|described| {
+        let info = described.workflow_execution_info.as_ref();
+        // Without the admin service, a running workflow task hides the events that end activities and children.
+        let is_idle = info.is_some_and(|it| it.close_time.is_none())
+            && described.pending_workflow_task.as_ref().is_none_or(|task| task.started_time.is_none());
+        let activities = described.pending_activities.iter().map(|it| {
+            let details = it.heartbeat_details.iter().flat_map(|details| &details.payloads).map(|it| &it.data);
+            (&it.activity_id, it.attempt.max(1), it.paused, details.collect::<Vec<_>>())
+        });
+        let children = described.pending_children.iter().map(|it| (it.initiated_id, &it.run_id));
+        (info.map(|it| it.status), is_idle, activities.collect::<BTreeSet<_>>(), children.collect::<BTreeSet<_>>())
+    });
+    let ((status, _, activities, children), (their_status, is_idle, their_activities, their_children)) = (ours, theirs);
+    let parts = [
+        (status != their_status, "the status"),
+        (is_idle && activities != their_activities, "a pending activity"),
+        (is_idle && children != their_children, "a pending child"),
+    ];
+    parts.into_iter().find_map(|(differs, part)| differs.then_some(part))
+}
+
+/// Clears the fields that an import or a read may fill in.
 fn comparable(mut event: HistoryEvent) -> HistoryEvent {
     if let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = &mut event.attributes {
         started.workflow_id.clear();
+    }
+    for value in search_attributes(&mut event).into_iter().flat_map(|it| it.indexed_fields.values_mut()) {
+        value.metadata.remove("type");
     }
     event
 }

@@ -16,6 +16,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_storage::runtime::UnixNanos;
 use bytes::Bytes;
+use futures::future::join;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep_until};
 use tonic::Code;
@@ -24,7 +25,7 @@ use super::report::{LIST_MAX, Operation, new_finding, shortened, time_of};
 use super::session::{LAG_NANOS_MAX, Session};
 use super::sweep::{PAUSE_FACTOR, PAUSE_MIN};
 use super::{Error, RETRY, Result, Writer};
-use crate::source::{self, Listed, Listing};
+use crate::source::{self, Listed, Listing, Run};
 
 /// The most writes that wait to be checked. Further ones are dropped, and their writer is found by a later write.
 const UNCONFIRMED_WRITES_MAX: usize = 10_000;
@@ -33,15 +34,18 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// A node may have forwarded a call this long after it was last heard, and a source's clock may be this far ahead.
 const SLACK_NANOS: i64 = 1_000 * NANOS_PER_MS;
+/// The last forwarded polls have ended this long after the commit.
+const POLLS_END_NANOS: i64 = 10_000 * NANOS_PER_MS;
 /// The batches at the end of a history in which a write after the cutover is looked for.
 const TAIL_BATCHES: i32 = 8;
 
-/// An event that a client caused. It is a direct write unless a node confirms that it forwarded the call.
+/// An event or a heartbeat that a client caused. It is a direct write unless a node has forwarded the call.
 #[derive(Debug)]
 pub(super) struct UnconfirmedWrite {
     identity: String,
     workflow_id: String,
-    event_type: EventType,
+    /// `None` for a heartbeat.
+    event_type: Option<EventType>,
     time: UnixNanos,
     timing: Timing,
 }
@@ -55,24 +59,54 @@ pub(super) enum Timing {
     AfterCutover,
 }
 
+impl UnconfirmedWrite {
+    fn new(writer: Writer<'_>, event_type: Option<EventType>, time: UnixNanos, timing: Timing) -> Self {
+        Self {
+            identity: shortened(writer.identity),
+            workflow_id: shortened(writer.workflow_id),
+            event_type,
+            time,
+            timing,
+        }
+    }
+}
+
 impl Session<'_> {
     /// Remembers an event for [`Self::confirm_writers`], if a client caused it during the migration.
     pub fn add_unconfirmed_write(&self, workflow_id: &str, event: &HistoryEvent, timing: Timing) {
-        let (time, event_type) = (event.event_time.as_ref().map_or(0, nanos), event.event_type());
-        let Some(identity) = source::client_identity(event).filter(|_| time > self.started()) else { return };
-        let mut progress = self.progress.lock();
-        if progress.unconfirmed_writes.len() < UNCONFIRMED_WRITES_MAX {
-            let write = UnconfirmedWrite {
-                identity: shortened(identity),
-                workflow_id: shortened(workflow_id),
-                event_type,
-                time,
-                timing,
-            };
-            let writer = Writer { namespace_id: &self.id, workflow_id, identity }.of_event(event);
-            if progress.unconfirmed_writes.get(&writer).is_none_or(|known| known.time < time) {
-                progress.unconfirmed_writes.insert(writer, write);
+        let Some(identity) = source::client_identity(event) else { return };
+        let (writer, time) =
+            (Writer { namespace_id: &self.id, workflow_id, identity }, event.event_time.as_ref().map_or(0, nanos));
+        if time > self.started() {
+            self.remember(
+                writer.of_event(event),
+                UnconfirmedWrite::new(writer, Some(event.event_type()), time, timing),
+            );
+        }
+    }
+
+    /// Likewise remembers the heartbeats of running activities. A worker whose slots are all busy does not poll.
+    pub fn add_unconfirmed_heartbeats(&self, run: &Run) {
+        for activity in &run.state.activities {
+            let [started, time] =
+                [activity.started_time, activity.last_heartbeat_time].map(|it| it.as_ref().map_or(0, nanos));
+            if started > 0 && time > started.max(self.started()) {
+                let writer =
+                    Writer { namespace_id: &self.id, workflow_id: &run.workflow_id, identity: &activity.identity };
+                self.remember(
+                    [writer.of_heartbeat(); 2],
+                    UnconfirmedWrite::new(writer, None, time, Timing::BeforeCutover),
+                );
             }
+        }
+    }
+
+    fn remember(&self, fingerprints: [u64; 2], write: UnconfirmedWrite) {
+        let writes = &mut self.progress.lock().unconfirmed_writes;
+        if writes.len() < UNCONFIRMED_WRITES_MAX
+            && writes.get(&fingerprints).is_none_or(|known| known.time < write.time)
+        {
+            writes.insert(fingerprints, write);
         }
     }
 
@@ -83,11 +117,37 @@ impl Session<'_> {
         if writers.is_empty() {
             return Ok(());
         }
-        let ask = AskMigrationProxy {
-            namespace_id: self.id.clone(),
-            writers: writers.concat(),
-            ..AskMigrationProxy::default()
-        };
+        let (forwarded, known_since) = self.ask_forwarded(writers.concat()).await?;
+        let is_lost = self.migration().phase() == Phase::Watching;
+        let mut progress = self.progress.lock();
+        for writer in writers {
+            let is_forwarded = writer.iter().any(|fingerprint| forwarded.contains(fingerprint));
+            let is_direct =
+                |it: &UnconfirmedWrite| it.timing == Timing::AfterCutover || (it.time > known_since && !is_forwarded);
+            let Some(it) = progress.unconfirmed_writes.remove(&writer).filter(is_direct) else { continue };
+            let (event, time) =
+                (it.event_type.map_or_else(|| "a heartbeat".into(), |it| format!("{it:?}")), timestamp(it.time));
+            let remedy = it.event_type.filter(|_| is_lost).map_or("", remedy_for_lost);
+            let message =
+                format!("wrote to Temporal directly at {time} ({event} in workflow {}){remedy}", it.workflow_id);
+            let subject = if it.identity.is_empty() {
+                "a client without an identity".into()
+            } else {
+                format!("client {}", it.identity)
+            };
+            progress.writers.push(new_finding(finding::Kind::DirectWriter, &subject, &message, Some(it.time)));
+        }
+        progress.writers.sort_by_key(|writer| std::cmp::Reverse(time_of(writer)));
+        let mut subjects = BTreeSet::new();
+        progress.writers.retain(|writer| subjects.len() < LIST_MAX && subjects.insert(writer.subject.clone()));
+        Ok(())
+    }
+
+    /// Returns those of the fingerprints whose calls a node has forwarded, and the time from which all forwarded writes
+    /// are known. Fails if a node that may still be running has not responded.
+    pub async fn ask_forwarded(&self, fingerprints: Vec<u64>) -> Result<(BTreeSet<u64>, UnixNanos)> {
+        let ask =
+            AskMigrationProxy { namespace_id: self.id.clone(), writers: fingerprints, ..AskMigrationProxy::default() };
         let Responses { by_node, silent } = self.ask_proxies(ask, ASK_TIMEOUT).await;
         let peers = self.ctx.router.peers();
         let running: BTreeSet<u64> =
@@ -101,26 +161,7 @@ impl Session<'_> {
         let forwarded: BTreeSet<u64> = by_node.values().flat_map(|reply| &reply.writers).copied().collect();
         let remembered = by_node.values().map(|reply| Some(Duration::from_millis(reply.memory_ms)));
         let silences = silent.keys().map(|node| peers.last_heard(*node).map(|time| time.elapsed()));
-        let known_since = forwarding_known_since(self.ctx.clock.wall(), remembered.chain(silences));
-        let mut progress = self.progress.lock();
-        for writer in writers {
-            let is_forwarded = writer.iter().any(|fingerprint| forwarded.contains(fingerprint));
-            let is_direct =
-                |it: &UnconfirmedWrite| it.timing == Timing::AfterCutover || (it.time > known_since && !is_forwarded);
-            let Some(it) = progress.unconfirmed_writes.remove(&writer).filter(is_direct) else { continue };
-            let (event, time) = (it.event_type, timestamp(it.time));
-            let message = format!("wrote to Temporal directly at {time} ({event:?} in workflow {})", it.workflow_id);
-            let subject = if it.identity.is_empty() {
-                "a client without an identity".into()
-            } else {
-                format!("client {}", it.identity)
-            };
-            progress.writers.push(new_finding(finding::Kind::DirectWriter, &subject, &message, Some(it.time)));
-        }
-        progress.writers.sort_by_key(|writer| std::cmp::Reverse(time_of(writer)));
-        let mut subjects = BTreeSet::new();
-        progress.writers.retain(|writer| subjects.len() < LIST_MAX && subjects.insert(writer.subject.clone()));
-        Ok(())
+        Ok((forwarded, forwarding_known_since(self.ctx.clock.wall(), remembered.chain(silences))))
     }
 
     /// Like [`Self::confirm_writers`], but waits for a node that is slow or has just failed.
@@ -161,19 +202,49 @@ impl Session<'_> {
         let left = committed.saturating_add(watch).saturating_sub(self.ctx.clock.wall());
         let end = Instant::now() + Duration::from_nanos(u64::try_from(left).unwrap_or(0));
         self.progress.lock().counts.backlog = 0;
-        loop {
-            let began = Instant::now();
-            // The operator may have shut Temporal down, which must not keep the migration from ending.
-            self.record_outcome(Operation::Watch, self.find_lost_writes(committed).await.as_ref().err());
-            if began >= end {
-                break;
-            }
-            sleep_until(end.min(Instant::now() + (began.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN))).await;
+        let cutover = migration.cutover.clone().unwrap_or_default();
+        if !cutover.is_without_temporal {
+            join(Box::pin(self.finish_handover(&cutover, end)), self.watch_until(committed, end)).await;
         }
         self.record_outcome(Operation::Watch, None);
         self.confirm_all_writers().await?;
         self.report().await?;
         self.advance(migration.attempt, Phase::Watching, Phase::Completed, String::new()).await
+    }
+
+    async fn watch_until(&self, committed: UnixNanos, end: Instant) {
+        loop {
+            let began = Instant::now();
+            let outcome = async {
+                self.find_lost_writes(committed).await?;
+                self.find_late_workers(committed.saturating_add(POLLS_END_NANOS)).await?;
+                self.find_active_schedules().await
+            };
+            // The operator may have shut Temporal down, which must not keep the migration from ending.
+            self.record_outcome(Operation::Watch, outcome.await.as_ref().err());
+            if began >= end {
+                return;
+            }
+            sleep_until(end.min(Instant::now() + (began.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN))).await;
+        }
+    }
+
+    /// Reports the schedules that a client has created or resumed in Temporal. The cutover has paused all others.
+    async fn find_active_schedules(&self) -> Result<()> {
+        for id in self.source().await?.active_schedules(LIST_MAX).await? {
+            let message = "was created or resumed in Temporal directly; pause it there, and repeat the change here";
+            let found = new_finding(
+                finding::Kind::DirectWriter,
+                &format!("schedule {id}"),
+                message,
+                Some(self.ctx.clock.wall()),
+            );
+            let writers = &mut self.progress.lock().writers;
+            if writers.len() < LIST_MAX && writers.iter().all(|known| known.subject != found.subject) {
+                writers.push(found);
+            }
+        }
+        Ok(())
     }
 
     /// A direct write is lost if it came after the run was last copied, which may have been well before the commit.
@@ -228,6 +299,19 @@ impl Session<'_> {
             self.add_unconfirmed_write(&run.workflow_id, &event, timing);
         }
         Ok(())
+    }
+}
+
+/// Returns what to do about an event that Temporal has and this cluster lacks.
+fn remedy_for_lost(event: EventType) -> &'static str {
+    match event {
+        EventType::WorkflowTaskCompleted
+        | EventType::ActivityTaskCompleted
+        | EventType::ActivityTaskFailed
+        | EventType::ActivityTaskCanceled => {
+            "; that task may also have run in this cluster, so stop the worker, and check for doubled effects"
+        }
+        _ => "; this cluster lacks that write, so repeat it here",
     }
 }
 

@@ -9,11 +9,31 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::{Message, Name};
-use prost_reflect::{DynamicMessage, Kind};
-use serde_json::Value;
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
+use serde_json::{Map, Value};
 
 use super::{NotRestored, Restorer, Upload};
 use crate::source::decode_whole;
+
+/// The fields that Temporal has renamed or removed: a message, a former name, and the current name or nothing.
+const RETIRED_FIELDS: [(&str, &str, &str); 9] = [
+    ("ActivityTaskScheduledEventAttributes", "namespace", ""),
+    ("ActivityTaskScheduledEventAttributes", "useCompatibleVersion", "useWorkflowBuildId"),
+    (
+        "HistoryEvent",
+        "workflowExecutionUpdateRequestedEventAttributes",
+        "workflowExecutionUpdateAdmittedEventAttributes",
+    ),
+    ("StartChildWorkflowExecutionInitiatedEventAttributes", "useCompatibleVersion", "inheritBuildId"),
+    ("WorkerVersionStamp", "bundleId", ""),
+    ("WorkerVersionStamp", "workerBuildId", "buildId"),
+    ("WorkflowExecutionContinuedAsNewEventAttributes", "useCompatibleVersion", "inheritBuildId"),
+    ("WorkflowExecutionStartedEventAttributes", "parentPinnedDeploymentVersion", ""),
+    ("WorkflowTaskCompletedEventAttributes", "workerVersioningId", "workerVersion"),
+];
+/// The parts of enum values that Temporal has renamed.
+const RETIRED_VALUES: [(&str, &str); 2] =
+    [("UPDATE_REQUESTED", "UPDATE_ADMITTED"), ("UpdateRequested", "UpdateAdmitted")];
 
 /// A history, and the ids that it implies.
 #[derive(Debug)]
@@ -33,7 +53,7 @@ impl JsonRun {
     pub fn parse(json: &[u8]) -> anyhow::Result<Self> {
         let descriptor = proto_json::pool().get_message_by_name(&History::full_name()).context("no descriptor")?;
         let mut value: Value = serde_json::from_slice(json).context("it is not JSON")?;
-        lengthen_enums(&mut value, &Kind::Message(descriptor.clone()));
+        modernize(&mut value, &Kind::Message(descriptor.clone()))?;
         let hint = "it is not a history with encoded payloads, as `temporal workflow show --output json` writes it";
         let encoded = prost::Message::encode_to_vec(&DynamicMessage::deserialize(descriptor, value).context(hint)?);
         let (History { mut events }, _) = decode_whole(encoded.into()).map_err(anyhow::Error::msg)?;
@@ -41,6 +61,7 @@ impl JsonRun {
         if events.last().is_some_and(|last| last.event_id == 1) {
             events.reverse();
         }
+        link_workflow_tasks(&mut events);
         let first = events.first().and_then(|event| event.attributes.as_ref());
         let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = first else {
             bail!("it does not begin with the start of a run");
@@ -99,18 +120,15 @@ impl Restorer<'_> {
     }
 }
 
-/// Replaces the short enum values of `tctl` and older tools, such as `TimerFired`, with their standard names.
-fn lengthen_enums(value: &mut Value, kind: &Kind) {
+/// Replaces the names that older tools wrote, including short enum values such as `TimerFired`, with the current ones.
+fn modernize(value: &mut Value, kind: &Kind) -> anyhow::Result<()> {
     match (value, kind) {
-        (Value::Array(items), _) => items.iter_mut().for_each(|item| lengthen_enums(item, kind)),
-        (Value::Object(fields), Kind::Message(message)) => {
-            for (name, value) in fields {
-                if let Some(field) = message.get_field_by_json_name(name) {
-                    lengthen_enums(value, &field.kind());
-                }
-            }
+        (Value::Array(items), _) => items.iter_mut().try_for_each(|item| modernize(item, kind))?,
+        (Value::Object(fields), Kind::Message(message)) if has_named_fields(message) => {
+            *fields = modernize_fields(std::mem::take(fields), message)?;
         }
-        (Value::String(short), Kind::Enum(names)) => {
+        (Value::String(short), Kind::Enum(names)) if names.get_value_by_name(short).is_none() => {
+            *short = RETIRED_VALUES.iter().fold(short.clone(), |name, (former, current)| name.replace(former, current));
             let zero = names.default_value();
             let prefix = zero.name().trim_end_matches("UNSPECIFIED");
             let is_it = |name: &str| name.strip_prefix(prefix).is_some_and(|rest| camel(rest) == *short);
@@ -119,5 +137,45 @@ fn lengthen_enums(value: &mut Value, kind: &Kind) {
             }
         }
         _ => {}
+    }
+    Ok(())
+}
+
+fn modernize_fields(fields: Map<String, Value>, message: &MessageDescriptor) -> anyhow::Result<Map<String, Value>> {
+    let mut current = Map::new();
+    for (given, mut value) in fields {
+        // Some tools write the names of the proto files, such as `bundle_id`.
+        let is_given = |former: &str| former.eq_ignore_ascii_case(&given.replace('_', ""));
+        let retired = RETIRED_FIELDS.iter().find(|(of, former, _)| *of == message.name() && is_given(former));
+        let name = retired.map_or(given.as_str(), |(_, _, name)| name);
+        match message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name)) {
+            _ if value.is_null() => {}
+            Some(field) => {
+                modernize(&mut value, &field.kind())?;
+                current.insert(name.to_owned(), value);
+            }
+            None if retired.is_some() => {}
+            None => bail!("it has the unknown field {given:?} in {}; a later version may know it", message.name()),
+        }
+    }
+    Ok(current)
+}
+
+/// Returns whether the keys of a message's JSON are its fields. A payload may have been replaced by its decoded value.
+fn has_named_fields(message: &MessageDescriptor) -> bool {
+    message.package_name().starts_with("temporal.") && !message.is_map_entry() && !message.name().starts_with("Payload")
+}
+
+/// Fills in the id of a completed workflow task's started event, which the test server of the Java SDK leaves out.
+fn link_workflow_tasks(events: &mut [HistoryEvent]) {
+    let mut started = 0;
+    for event in events {
+        match &mut event.attributes {
+            Some(Attributes::WorkflowTaskStartedEventAttributes(_)) => started = event.event_id,
+            Some(Attributes::WorkflowTaskCompletedEventAttributes(it)) if it.started_event_id == 0 => {
+                it.started_event_id = started;
+            }
+            _ => {}
+        }
     }
 }

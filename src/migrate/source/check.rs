@@ -1,5 +1,6 @@
 //! Finds what cannot move in a namespace as a whole, without reading its runs.
 
+use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::SourceFinding;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Variant;
@@ -10,50 +11,73 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_query::NAMESPACE_DIVISION;
 use bytes::Bytes;
+use tonic::Code;
 
-use super::{Result, Source, TASK_QUEUES_MAX, blocker, is_denied, unless_unimplemented, warning};
+use super::names::TASK_QUEUES_MAX;
+use super::{Result, Source, blocker, if_set, is_denied, unless_unimplemented, warning};
 
-/// The runs that listings hide, apart from those behind schedules and deployments.
-const HIDDEN_RUNS: &str = "TemporalNamespaceDivision IS NOT NULL AND TemporalNamespaceDivision NOT IN \
-                           ('TemporalScheduler', 'TemporalSchedulerSentinel', 'TemporalWorkerDeployment')";
+/// The runs that listings hide.
+pub(super) const DIVIDED_RUNS: &str = "TemporalNamespaceDivision IS NOT NULL";
+/// The divisions of Temporal's workflows behind schedules and deployments.
+const SYSTEM_DIVISIONS: &str = "('TemporalScheduler', 'TemporalSchedulerSentinel', 'TemporalWorkerDeployment')";
+/// Includes the ids with a reserved prefix. Older releases lack `STARTS_WITH`.
+const SYSTEM_IDS: &str = "WorkflowId BETWEEN 'temporal-sys-a' AND 'temporal-sys-z'";
 /// The most runs of one kind that are named.
 const NAMED_RUNS_MAX: usize = 20;
 
 impl Source {
+    /// Returns why no namespace can move from this Temporal.
+    pub fn check_server(&self) -> Vec<SourceFinding> {
+        let subject = format!("Temporal {}", self.version);
+        let untested =
+            self.release().refusal().map(|(problem, remedy)| blocker("untested-version", &subject, problem, &remedy));
+        let basic = (!self.has_queries).then(|| {
+            let problem = "its visibility store accepts no queries, so not all runs can be found";
+            blocker("basic-visibility", &subject, problem, "give Temporal an advanced visibility store first")
+        });
+        untested.into_iter().chain(basic).collect()
+    }
+
     /// Returns what prevents a cutover or changes with it, apart from single runs and schedules. It takes a few calls.
     ///
     /// # Errors
     /// A call failed.
     pub async fn check(&self) -> Result<Vec<SourceFinding>> {
-        let mut findings = self.settings.findings.clone();
-        if !self.has_admin {
+        let mut findings = [self.check_server(), self.settings.findings.clone()].concat();
+        if !self.has_admin && self.release().refusal().is_none() {
             findings.push(warning(
                 "public-api",
                 "the public API",
-                "it hides the request ids of signals and cancellations, so one that is retried across the cutover can \
-                 arrive twice; and it hides buffered events, so the cutover must wait for all workflow tasks",
+                "it hides the request ids of signals and cancellations, and before 1.28 those of starts, so one that \
+                 is retried across the cutover can arrive twice; and it hides buffered events, so the cutover must \
+                 wait for all workflow tasks",
                 "use credentials for Temporal's admin service if you can",
             ));
         }
-        if self.task_queues.lock().len() > TASK_QUEUES_MAX {
+        if self.names.has_dropped_queues() {
             findings.push(warning(
                 "many-task-queues",
                 "task queues",
                 format_args!(
-                    "there are more than {TASK_QUEUES_MAX}, and the rate limits and weights of the others are not read"
+                    "there are more than {TASK_QUEUES_MAX}, and the settings and workers of the others are not read"
                 ),
                 "set those again through this cluster's address",
             ));
         }
         findings.extend(self.check_standalone("CountActivityExecutions", "standalone activities").await?);
         findings.extend(self.check_standalone("CountNexusOperationExecutions", "standalone Nexus operations").await?);
-        findings.extend(self.check_runs(format!("CloseTime IS NULL AND {HIDDEN_RUNS}"), hidden_run).await?);
-        // Millions of closed standalone activities may match too, so only one page is read.
-        let closed = self.list(format!("CloseTime IS NOT NULL AND {HIDDEN_RUNS}"), Bytes::new()).await?;
-        findings.extend(closed.items.into_iter().filter_map(hidden_run).take(NAMED_RUNS_MAX));
-        let reserved = [EntityKind::Activity, EntityKind::Schedule, EntityKind::NexusOperation];
-        let reserved = reserved.map(|kind| format!("WorkflowId STARTS_WITH '{}'", kind.encode("")));
-        findings.extend(self.check_runs(reserved.join(" OR "), reserved_id).await?);
+        if self.has_queries {
+            let (open, closed) = self.release().open_and_closed();
+            let hidden = format!(
+                "{DIVIDED_RUNS} AND ({NAMESPACE_DIVISION} NOT IN {SYSTEM_DIVISIONS} \
+                 OR TaskQueue != '{INTERNAL_TASK_QUEUE}')"
+            );
+            findings.extend(self.check_runs(format!("{open} AND {hidden}"), hidden_run).await?);
+            // Millions of closed standalone activities may match too, so only one page is read.
+            let closed = self.list(format!("{closed} AND {hidden}"), Bytes::new()).await?;
+            findings.extend(closed.items.into_iter().filter_map(hidden_run).take(NAMED_RUNS_MAX));
+            findings.extend(self.check_runs(SYSTEM_IDS.into(), reserved_id).await?);
+        }
         findings.extend(self.check_endpoints().await?);
         Ok(findings)
     }
@@ -93,11 +117,16 @@ impl Source {
     }
 
     async fn check_endpoints(&self) -> Result<Vec<SourceFinding>> {
-        const REMEDY: &str = "delete it there, and create it here or point it at this cluster's URL";
+        const REMEDY: &str = "create it here. Just before the cutover, point Temporal's endpoint at its URL, or \
+                              delete that one. Temporal retries the requests until the cutover";
         let (mut findings, mut request) = (Vec::new(), ListNexusEndpointsRequest::default());
         loop {
             let page: ListNexusEndpointsResponse = match self.client.operator("ListNexusEndpoints", &request).await {
-                Err(status) if is_denied(&status) => {
+                // The release has no Nexus, or has it turned off.
+                Err(status) if matches!(status.code(), Code::Unimplemented | Code::NotFound) && self.has_admin => {
+                    return Ok(findings);
+                }
+                Err(status) if is_denied(&status) || status.code() == Code::NotFound => {
                     let problem = "they cannot be listed, and one that targets this namespace stops working";
                     return Ok(vec![warning("nexus-endpoints-unknown", "Nexus endpoints", problem, REMEDY)]);
                 }
@@ -121,12 +150,13 @@ impl Source {
 
 fn hidden_run(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
     let division = info.search_attributes?.indexed_fields.remove(NAMESPACE_DIVISION)?;
-    let division: String = serde_json::from_slice(&division.data).ok()?;
+    let division: String =
+        serde_json::from_slice(&division.data).unwrap_or_else(|_| String::from_utf8_lossy(&division.data).into());
     let id = info.execution?.workflow_id;
     match division.as_str() {
         // These are not workflows, but CHASM schedules, standalone activities and standalone Nexus operations.
-        number if number.parse::<u32>().is_ok() => None,
-        _ if info.close_time.is_some() => Some(warning(
+        number if number.parse::<u32>().is_ok() && info.r#type.is_none_or(|it| it.name.is_empty()) => None,
+        _ if if_set(info.close_time).is_some() => Some(warning(
             "closed-hidden-workflow",
             format!("workflow {id}"),
             format_args!("it stays behind, because its {NAMESPACE_DIVISION} is {division}"),

@@ -3,7 +3,8 @@
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
-use bristlecone_proto::temporal::api::enums::v1::PendingWorkflowTaskState;
+use bristlecone_proto::temporal::api::enums::v1::{HistoryEventFilterType, PendingWorkflowTaskState};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflow::v1::pending_activity_info::pause_info::PausedBy;
 use bristlecone_proto::temporal::api::workflow::v1::{PendingActivityInfo, PendingWorkflowTaskInfo, RequestIdInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -15,10 +16,20 @@ use super::{Relative, Result, Run, Source, if_set, unless_missing};
 
 impl Source {
     pub(super) async fn read_described(&self, execution: WorkflowExecution) -> Result<Option<Run>> {
-        Ok(self.describe(execution).await?.map(|described| convert(self.namespace_id(), described)))
+        let Some(described) = self.describe(execution).await? else { return Ok(None) };
+        let mut run = convert(self.namespace_id(), described);
+        // Older releases leave it out. Only a parent and a schedule refer to a chain by it.
+        if run.relations.first_run_id.is_empty()
+            && (run.relations.parent.is_some() || run.schedule_id.is_some())
+            && let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
+                self.one_event(run.execution(), HistoryEventFilterType::AllEvent).await?
+        {
+            run.relations.first_run_id = started.first_execution_run_id;
+        }
+        Ok(Some(run))
     }
 
-    pub(super) async fn describe(
+    pub(crate) async fn describe(
         &self,
         execution: WorkflowExecution,
     ) -> Result<Option<DescribeWorkflowExecutionResponse>> {
@@ -28,12 +39,14 @@ impl Source {
 }
 
 #[expect(deprecated, reason = "a run with the old kinds of versioning must be recognized")]
-fn convert(namespace_id: &str, mut described: DescribeWorkflowExecutionResponse) -> Run {
+pub(super) fn convert(namespace_id: &str, mut described: DescribeWorkflowExecutionResponse) -> Run {
     let info = described.workflow_execution_info.take().unwrap_or_default();
+    let needs_history = described.workflow_extended_info.is_none();
     let extended = described.workflow_extended_info.take().unwrap_or_default();
     let (status, next_event_id) = (info.status(), info.history_length + 1);
     let task = described.pending_workflow_task.take();
     let has_workflow_task = task.as_ref().is_some_and(|task| task.state() == PendingWorkflowTaskState::Started);
+    let task_began = task.as_ref().and_then(|task| task.original_scheduled_time).filter(|_| has_workflow_task);
     let request_id = |(id, info): (String, RequestIdInfo)| {
         (id, record::RequestIdInfo { event_type: info.event_type, event_id: info.event_id, signal_hash: 0 })
     };
@@ -55,6 +68,8 @@ fn convert(namespace_id: &str, mut described: DescribeWorkflowExecutionResponse)
         start_time: info.start_time.unwrap_or_default(),
         is_reset: if_set(extended.last_reset_time).is_some(),
         is_cancel_requested: extended.cancel_requested,
+        needs_history,
+        task_began,
         ..Relations::default()
     };
     let mut run = Run {

@@ -3,7 +3,7 @@
 use bristlecone_base::memory::shape::{self, Screen, Seen};
 use bristlecone_proto::Name;
 use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowExecution};
-use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bytes::Bytes;
@@ -14,8 +14,12 @@ use crate::temporal::errors::is_undecodable;
 /// The prefixes of the identities with which Temporal itself acts on workflows.
 const SERVER_IDENTITIES: [&str; 5] =
     ["history-service", "history-resetter", "worker-service", "temporal-scheduler-", "temporal-sys-"];
-/// A field that old releases wrote, and that Temporal has since removed without a replacement.
-const RETIRED_FIELD: (&str, u32) = ("ActivityTaskScheduledEventAttributes", 3);
+/// The fields that old releases wrote, and that Temporal has since removed without a replacement.
+const RETIRED_FIELDS: [(&str, u32); 3] = [
+    ("ActivityTaskScheduledEventAttributes", 3),
+    ("WorkerVersionStamp", 2),
+    ("WorkflowExecutionStartedEventAttributes", 36),
+];
 
 /// A workflow that another one affects or depends on, in the same namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,7 +87,7 @@ pub fn linked_run_id(event: &HistoryEvent) -> Option<&str> {
 }
 
 /// Returns the identity of the client or worker whose write caused an event. Returns `None` for what Temporal or
-/// another workflow did, and for the start of a task.
+/// another workflow did, and for the start of a task. A reset has an empty identity.
 pub fn client_identity(event: &HistoryEvent) -> Option<&str> {
     let identity = match event.attributes.as_ref()? {
         A::WorkflowExecutionStartedEventAttributes(it)
@@ -101,12 +105,19 @@ pub fn client_identity(event: &HistoryEvent) -> Option<&str> {
         A::WorkflowExecutionOptionsUpdatedEventAttributes(it) if !it.identity.is_empty() => &it.identity,
         A::WorkflowExecutionUpdateAcceptedEventAttributes(it) => &it.accepted_request.as_ref()?.meta.as_ref()?.identity,
         A::WorkflowTaskCompletedEventAttributes(it) => &it.identity,
+        A::WorkflowTaskFailedEventAttributes(_) if is_reset(event) => return Some(""),
         A::ActivityTaskCompletedEventAttributes(it) => &it.identity,
         A::ActivityTaskFailedEventAttributes(it) => &it.identity,
         A::ActivityTaskCanceledEventAttributes(it) if it.started_event_id != 0 => &it.identity,
         _ => return None,
     };
     Some(identity.as_str()).filter(|identity| !SERVER_IDENTITIES.iter().any(|own| identity.starts_with(own)))
+}
+
+/// Returns whether a reset wrote the event. The events up to the next workflow task are those that it reapplied.
+pub(crate) fn is_reset(event: &HistoryEvent) -> bool {
+    let Some(A::WorkflowTaskFailedEventAttributes(failed)) = &event.attributes else { return false };
+    failed.cause() == WorkflowTaskFailedCause::ResetWorkflow
 }
 
 /// Decodes a message without changing it, and returns it with the first field that our descriptors lack.
@@ -160,7 +171,7 @@ fn unknown_content(run: &Run, what: &str) -> Error {
 }
 
 /// Returns the search attributes that an event sets.
-pub(super) fn search_attributes(event: &mut HistoryEvent) -> Option<&mut SearchAttributes> {
+pub(crate) fn search_attributes(event: &mut HistoryEvent) -> Option<&mut SearchAttributes> {
     match event.attributes.as_mut()? {
         A::WorkflowExecutionStartedEventAttributes(it) => it.search_attributes.as_mut(),
         A::WorkflowExecutionContinuedAsNewEventAttributes(it) => it.search_attributes.as_mut(),
@@ -173,7 +184,7 @@ pub(super) fn search_attributes(event: &mut HistoryEvent) -> Option<&mut SearchA
 impl Screen for FirstUnknown {
     fn note(&mut self, field: &Seen<'_>) {
         if !field.is_known() && !field.is_empty() {
-            let found = Some((field.message.name(), field.number)).filter(|found| *found != RETIRED_FIELD);
+            let found = Some((field.message.name(), field.number)).filter(|found| !RETIRED_FIELDS.contains(found));
             self.0 = self.0.or(found);
         }
     }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::run::Relations;
-use super::{Error, Result, Run, Settings, Source, events, namespace, wire};
+use super::{Ability, Error, Result, Run, Settings, Source, events, namespace, wire};
 use crate::temporal::WORKFLOW_SERVICE;
 
 /// Temporal pages by count. The pages of a history above this size are kept short, to bound their memory.
@@ -37,7 +37,7 @@ const TAIL_SLACK: i64 = 16;
 #[derive(Debug)]
 pub struct History {
     source: Source,
-    /// Only its ids, sizes and children.
+    /// Only its ids, status, sizes and children.
     run: Run,
     /// The next event to return.
     next_event_id: i64,
@@ -60,6 +60,7 @@ impl Source {
             workflow_id: run.workflow_id.clone(),
             run_id: run.run_id.clone(),
             next_event_id: run.next_event_id,
+            status: run.status,
             history_bytes: run.history_bytes,
             ..Run::default()
         };
@@ -131,15 +132,21 @@ impl History {
     }
 
     async fn read_raw(&self, next_page_token: Bytes) -> Result<(Vec<Batch>, Bytes)> {
+        let id = self.source.namespace_id().to_owned();
+        let (method, namespace_id, v2_namespace_id) = if self.source.has(Ability::RawHistory) {
+            ("GetWorkflowExecutionRawHistory", id, String::new())
+        } else {
+            ("GetWorkflowExecutionRawHistoryV2", String::new(), id)
+        };
         let request = wire::GetWorkflowExecutionRawHistoryRequest {
-            namespace_id: self.source.namespace_id().to_owned(),
+            namespace_id,
+            v2_namespace_id,
             execution: Some(self.run.execution()),
             start_event_id: 1,
             maximum_page_size: self.page_size,
             next_page_token,
         };
-        let page: wire::GetWorkflowExecutionRawHistoryResponse =
-            self.source.client.admin("GetWorkflowExecutionRawHistory", &request).await?;
+        let page: wire::GetWorkflowExecutionRawHistoryResponse = self.source.client.admin(method, &request).await?;
         Ok((self.decode_stored(page.history_batches).await?, page.next_page_token))
     }
 
@@ -201,8 +208,11 @@ impl History {
 
     fn inspect(&self, event: &HistoryEvent) -> Result<()> {
         match &event.attributes {
-            Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) => {
-                self.source.record_task_queue(scheduled.task_queue.as_ref().map_or("", |queue| queue.name.as_str()));
+            Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) if self.run.is_open() => {
+                self.source.names.add_queue(scheduled.task_queue.as_ref().map_or("", |queue| queue.name.as_str()));
+            }
+            Some(Attributes::NexusOperationScheduledEventAttributes(it)) => {
+                self.source.names.add_endpoint(&it.endpoint);
             }
             // The public description of a run does not say in which namespaces its children are.
             Some(Attributes::ChildWorkflowExecutionStartedEventAttributes(started)) => {

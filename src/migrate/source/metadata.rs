@@ -11,16 +11,22 @@ use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_info::Wo
 use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
 use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentInfo, WorkerDeploymentVersionInfo};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueType;
-use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimit, RateLimitConfig, TaskQueue, TaskQueueConfig};
+use bristlecone_proto::temporal::api::taskqueue::v1::{
+    PollerInfo, RateLimit, RateLimitConfig, TaskQueue, TaskQueueConfig,
+};
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeTaskQueueRequest, DescribeTaskQueueResponse, DescribeWorkerDeploymentRequest,
     DescribeWorkerDeploymentResponse, DescribeWorkerDeploymentVersionRequest, DescribeWorkerDeploymentVersionResponse,
-    ListWorkerDeploymentsRequest, ListWorkerDeploymentsResponse, UpdateTaskQueueConfigRequest,
+    ListTaskQueuePartitionsRequest, ListTaskQueuePartitionsResponse, ListWorkerDeploymentsRequest,
+    ListWorkerDeploymentsResponse, UpdateTaskQueueConfigRequest,
 };
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use tonic::Code;
 
-use super::{Result, Source, TASK_QUEUES_MAX, unless_missing, unless_unimplemented};
+use super::handover::undo_lock;
+use super::{Ability, Result, Source, unless_missing, unless_unimplemented};
+use crate::temporal::errors::is_disabled;
 
 /// The most deployments, versions of one deployment, or task queues that are read at a time.
 const READS_MAX: usize = 8;
@@ -34,10 +40,30 @@ pub struct Deployment {
     pub versions: BTreeMap<String, WorkerDeploymentVersionInfo>,
 }
 
+/// A task queue of one type.
+#[derive(Debug, Clone)]
+pub struct Queue {
+    /// Its name and type.
+    pub key: QueueKey,
+    /// Its configuration, without the lock of an earlier handover.
+    pub config: TaskQueueConfig,
+    /// Whether it has such a lock.
+    pub is_locked: bool,
+    /// The workers that have polled it in the last few minutes.
+    pub pollers: Vec<PollerInfo>,
+}
+
+impl Queue {
+    /// Returns whether it has a rate limit or fairness weights.
+    pub fn is_configured(&self) -> bool {
+        queue_change(self.key.clone(), &TaskQueueConfig::default(), self.config.clone()).is_some()
+    }
+}
+
 /// Which deployments and task queue configurations to read.
 #[derive(Debug, Clone, Copy)]
 pub enum Metadata<'a> {
-    /// The listed deployments, the queues that they and the runs read so far have named, and all that we have.
+    /// The listed deployments, the queues that are in use, and all that we have.
     All,
     /// One deployment, or all if the name is empty.
     Deployment(&'a str),
@@ -47,11 +73,15 @@ pub enum Metadata<'a> {
 
 impl Source {
     /// Returns the changes that make our deployments and task queue configurations equal to Temporal's, in the order
-    /// in which they must be made.
+    /// in which they must be made. Also returns the queues that were read.
     ///
     /// # Errors
     /// A call failed.
-    pub async fn metadata_changes(&self, view: &MetaView, part: Metadata<'_>) -> Result<Vec<meta_call::Kind>> {
+    pub async fn metadata_changes(
+        &self,
+        view: &MetaView,
+        part: Metadata<'_>,
+    ) -> Result<(Vec<meta_call::Kind>, Vec<Queue>)> {
         let (id, mut changes) = (self.namespace_id(), Vec::new());
         // The listing lags, so a deployment that it lacks may still exist.
         let ours = view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter);
@@ -72,20 +102,23 @@ impl Source {
             let deployment = theirs.iter().find(|it| it.record.name == *name);
             changes.extend(deployment_changes(id, name, view.deployment(id, name), deployment));
         }
-        let configs = match part {
+        let queues = match part {
             Metadata::All => {
                 let configured = view.queue_configs().keys().filter(|key| key.0 == id).map(|key| key.2.clone());
                 let configured: BTreeSet<String> = configured.collect();
-                self.read_queue_configs_and(configured).await?
+                self.read_queues_in_use(configured).await?
             }
             Metadata::Deployment(_) => Vec::new(),
-            Metadata::Queue(name) => unless_invalid(self.read_queue_configs(BTreeSet::from([name.to_owned()])).await)?,
+            Metadata::Queue(name) => {
+                self.names.add_queue(name);
+                self.read_queues(&BTreeSet::from([name.to_owned()])).await?
+            }
         };
-        for (queue, config) in configs {
-            let known = view.queue_config(&queue).map(|known| TaskQueueConfig::clone(known)).unwrap_or_default();
-            changes.extend(queue_change(queue, &known, config));
+        for Queue { key, config, .. } in &queues {
+            let known = view.queue_config(key).map(|known| TaskQueueConfig::clone(known)).unwrap_or_default();
+            changes.extend(queue_change(key.clone(), &known, config.clone()));
         }
-        Ok(changes)
+        Ok((changes, queues))
     }
 
     /// Reads all worker deployments.
@@ -96,21 +129,28 @@ impl Source {
         self.read_deployments_and(BTreeSet::new()).await
     }
 
-    /// Counts the task queues that have a rate limit or fairness weights, among those that are known so far.
+    /// Reads the task queues that are known to be in use, and those with these `names`.
     ///
     /// # Errors
     /// A call failed.
-    pub async fn count_queue_configs(&self) -> Result<usize> {
-        let configs = self.read_queue_configs_and(BTreeSet::new()).await?;
-        Ok(configs.into_iter().filter_map(|(queue, it)| queue_change(queue, &TaskQueueConfig::default(), it)).count())
+    pub async fn read_queues_in_use(&self, mut names: BTreeSet<String>) -> Result<Vec<Queue>> {
+        names.extend(self.names.due_queues());
+        let queues = self.read_queues(&names).await?;
+        self.names.set_described(names);
+        for queue in queues.iter().filter(|queue| !queue.pollers.is_empty()) {
+            self.names.add_queue(&queue.key.name);
+        }
+        Ok(queues)
     }
 
     async fn read_deployments_and(&self, mut names: BTreeSet<String>) -> Result<Vec<Deployment>> {
         let mut request = ListWorkerDeploymentsRequest { namespace: self.name(), ..Default::default() };
         loop {
             let page: ListWorkerDeploymentsResponse =
-                unless_unimplemented(self.client.workflow("ListWorkerDeployments", &request).await)?
-                    .unwrap_or_default();
+                match self.client.workflow("ListWorkerDeployments", &request).await {
+                    Err(status) if is_disabled(&status) => break,
+                    page => unless_unimplemented(page)?.unwrap_or_default(),
+                };
             names.extend(page.worker_deployments.into_iter().map(|summary| summary.name));
             if page.next_page_token.is_empty() {
                 break;
@@ -149,7 +189,7 @@ impl Source {
         let queues: BTreeSet<(String, i32)> =
             described.version_task_queues.into_iter().map(|queue| (queue.name, queue.r#type)).collect();
         for (name, _) in &queues {
-            self.record_task_queue(name);
+            self.names.add_queue(name);
         }
         let info = described.worker_deployment_version_info.unwrap_or_default();
         let info = WorkerDeploymentVersionInfo {
@@ -172,40 +212,60 @@ impl Source {
         Ok(Some((summary.deployment_version.unwrap_or_default().build_id, info)))
     }
 
-    async fn read_queue_configs_and(&self, mut names: BTreeSet<String>) -> Result<Vec<(QueueKey, TaskQueueConfig)>> {
-        names.extend(self.task_queues.lock().iter().take(TASK_QUEUES_MAX).cloned());
-        self.read_queue_configs(names).await
-    }
-
-    async fn read_queue_configs(&self, names: BTreeSet<String>) -> Result<Vec<(QueueKey, TaskQueueConfig)>> {
-        let mut reads = Vec::new();
+    async fn read_queues(&self, names: &BTreeSet<String>) -> Result<Vec<Queue>> {
+        let (mut reads, nexus) = (Vec::new(), self.has(Ability::QueueConfig).then_some(TaskQueueType::Nexus));
         for name in names {
-            for kind in [TaskQueueType::Workflow, TaskQueueType::Activity, TaskQueueType::Nexus] {
-                reads.push(self.read_queue_config(name.clone(), kind).boxed());
+            for kind in [TaskQueueType::Workflow, TaskQueueType::Activity].into_iter().chain(nexus) {
+                reads.push(self.read_queue(name, kind).boxed());
             }
         }
         stream::iter(reads).buffered(READS_MAX).try_collect().await
     }
 
-    async fn read_queue_config(&self, name: String, kind: TaskQueueType) -> Result<(QueueKey, TaskQueueConfig)> {
+    async fn read_queue(&self, name: &str, kind: TaskQueueType) -> Result<Queue> {
+        let mut described = unless_invalid(self.describe_queue(name, kind).await)?;
+        // That was the root partition. Each of the others passes one idle poll at a time on to it.
+        if !described.pollers.is_empty() {
+            for partition in unless_invalid(self.other_partitions(name, kind).await)? {
+                described.pollers.extend(unless_invalid(self.describe_queue(&partition, kind).await)?.pollers);
+            }
+        }
+        // Our kinds of tasks have the same numbers.
+        let key = QueueKey { namespace_id: self.namespace_id().to_owned(), name: name.to_owned(), kind: kind.into() };
+        let mut config = described.config.unwrap_or_default();
+        Ok(Queue { key, is_locked: undo_lock(&mut config), config, pollers: described.pollers })
+    }
+
+    async fn other_partitions(&self, name: &str, kind: TaskQueueType) -> Result<Vec<String>> {
+        let task_queue = Some(TaskQueue { name: name.to_owned(), ..TaskQueue::default() });
+        let request = ListTaskQueuePartitionsRequest { namespace: self.name(), task_queue };
+        let listed: ListTaskQueuePartitionsResponse = self.client.workflow("ListTaskQueuePartitions", &request).await?;
+        let is_activity = kind == TaskQueueType::Activity;
+        let partitions =
+            if is_activity { listed.activity_task_queue_partitions } else { listed.workflow_task_queue_partitions };
+        Ok(partitions.into_iter().map(|partition| partition.key).filter(|key| key != name).collect())
+    }
+
+    pub(super) async fn describe_queue(&self, name: &str, kind: TaskQueueType) -> Result<DescribeTaskQueueResponse> {
         let request = DescribeTaskQueueRequest {
             namespace: self.name(),
-            task_queue: Some(TaskQueue { name: name.clone(), ..TaskQueue::default() }),
+            task_queue: Some(TaskQueue { name: name.to_owned(), ..TaskQueue::default() }),
             task_queue_type: kind.into(),
             report_config: true,
             ..DescribeTaskQueueRequest::default()
         };
-        let described: DescribeTaskQueueResponse = self.client.workflow("DescribeTaskQueue", &request).await?;
-        // Our kinds of tasks have the same numbers.
-        let queue = QueueKey { namespace_id: self.namespace_id().to_owned(), name, kind: kind.into() };
-        Ok((queue, described.config.unwrap_or_default()))
+        Ok(self.client.workflow("DescribeTaskQueue", &request).await?)
     }
 }
 
-/// Treats a name that Temporal rejects as missing. A dirty marker can have any name that a client has sent.
-fn unless_invalid<T: Default>(outcome: Result<T>) -> Result<T> {
+/// Treats a name or a feature that Temporal rejects as missing. A dirty marker can stand for any call of a client.
+pub(super) fn unless_invalid<T: Default>(outcome: Result<T>) -> Result<T> {
     match outcome {
-        Err(super::Error::Call(status)) if status.code() == tonic::Code::InvalidArgument => Ok(T::default()),
+        Err(super::Error::Call(status))
+            if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) || is_disabled(&status) =>
+        {
+            Ok(T::default())
+        }
         outcome => outcome,
     }
 }

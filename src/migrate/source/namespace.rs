@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use tonic::Code;
 
-use super::{Result, Settings, blocker, refused, unless_unimplemented, warning};
+use super::{Handover, Result, Settings, blocker, refused, unless_unimplemented, warning};
 use crate::temporal::Client;
 
 pub(super) async fn read(client: &Client) -> Result<Settings> {
@@ -24,9 +24,19 @@ pub(super) async fn read(client: &Client) -> Result<Settings> {
         outcome => outcome?,
     };
     let mut findings = findings(name, &described);
-    let (info, config) = (described.namespace_info.unwrap_or_default(), described.config.unwrap_or_default());
+    let (mut info, config) = (described.namespace_info.unwrap_or_default(), described.config.unwrap_or_default());
     if info.state() == NamespaceState::Deleted {
         return Err(missing(name));
+    }
+    let (handover, is_locked) = Handover::take(&mut info);
+    if is_locked {
+        let problem = "an earlier cutover has deprecated it in Temporal, which starts no workflows or schedules in it";
+        findings.push(warning(
+            "locked",
+            format_args!("namespace {name}"),
+            problem,
+            "they start again after the cutover",
+        ));
     }
     let aliases = config.custom_search_attribute_aliases;
     let mut search_attributes = read_search_attributes(client, &aliases).await?;
@@ -56,7 +66,7 @@ pub(super) async fn read(client: &Client) -> Result<Settings> {
         workflow_rules: read_rules(client).await?,
         ..record::Namespace::default()
     };
-    Ok(Settings { record, aliases, findings })
+    Ok(Settings { record, aliases, findings, handover, is_locked })
 }
 
 fn missing(name: &str) -> super::Error {
@@ -90,7 +100,8 @@ fn findings(name: &str, described: &DescribeNamespaceResponse) -> Vec<SourceFind
 /// Returns the types of the custom search attributes by the names that clients use.
 async fn read_search_attributes(client: &Client, aliases: &BTreeMap<String, String>) -> Result<BTreeMap<String, i32>> {
     let request = ListSearchAttributesRequest { namespace: client.namespace().to_owned() };
-    let listed: ListSearchAttributesResponse = client.operator("ListSearchAttributes", &request).await?;
+    let listed: ListSearchAttributesResponse =
+        unless_unimplemented(client.operator("ListSearchAttributes", &request).await)?.unwrap_or_default();
     // With Elasticsearch, the list has the fields of the whole cluster.
     let named = |(field, kind): (String, i32)| (aliases.get(&field).cloned().unwrap_or(field), kind);
     Ok(listed.custom_attributes.into_iter().map(named).collect())

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_machine::time::nanos;
+use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::temporal::api::common::v1::{Payload, WorkerVersionStamp, WorkflowExecution, callback};
 use bristlecone_proto::temporal::api::enums::v1::{CallbackState, ParentClosePolicy, WorkflowExecutionStatus};
@@ -59,6 +61,14 @@ pub(super) struct Relations {
     /// A later run continues its chain.
     pub has_successor: bool,
     pub is_cancel_requested: bool,
+    /// Only its history shows whether a reset created it, or its cancellation was requested.
+    pub needs_history: bool,
+    /// It waits for the outcome of a signal, a cancellation or the start of a child.
+    pub has_unanswered_request: bool,
+    /// The id of the event with the oldest such request. Only the admin service shows it.
+    pub oldest_request: Option<i64>,
+    /// If the public API shows a running workflow task: when that was scheduled, before any renewal.
+    pub task_began: Option<Timestamp>,
     /// Only one in the same namespace.
     pub parent: Option<Relative>,
     /// The children in the same namespace that it has seen start, but not close. The run is the first of the chain.
@@ -90,40 +100,59 @@ impl Source {
     /// A call failed, or the run cannot move.
     pub async fn read_run(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
         let run = match self.read_unchecked(workflow_id, "").await? {
-            Some(mut current) if run_id.is_empty() || current.run_id == run_id => {
-                current.state.is_current = true;
-                Some(current)
-            }
-            None if run_id.is_empty() => None,
-            current => self.read_unchecked(workflow_id, run_id).await?.map(|mut run| {
-                let first_run_id = current.map(|current| current.relations.first_run_id);
-                run.relations.has_successor = first_run_id.is_some_and(|id| id == run.relations.first_run_id);
-                run
-            }),
+            current if run_id.is_empty() || current.as_ref().is_some_and(|it| it.run_id == run_id) => current,
+            current => self.read_earlier(workflow_id, run_id, current.as_ref()).await?,
         };
-        let Some(run) = run else { return Ok(None) };
-        let applies = |blocker: &&Blocker| run.is_open() || matches!(blocker, Blocker::FailingCallback(_));
-        if let Some(blocker) = run.relations.blocker.as_ref().filter(applies) {
-            return Err(blocker.refusal(&run));
-        }
-        self.record_task_queue(&run.task_queue);
-        for activity in &run.state.activities {
-            self.record_task_queue(&activity.task_queue);
-            if let Some(failure) = &activity.last_failure {
-                events::decode::<Failure>(&run, failure.encode_to_vec().into())?;
-            }
-        }
-        Ok(Some(run))
+        run.map(|run| self.check_run(&run).map(|()| run)).transpose()
     }
 
-    /// Reads a run, whether or not it can move.
-    pub(super) async fn read_unchecked(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
+    /// Reads another run than the workflow's `current` one, whether or not it can move.
+    pub(crate) async fn read_earlier(
+        &self,
+        workflow_id: &str,
+        run_id: &str,
+        current: Option<&Run>,
+    ) -> Result<Option<Run>> {
+        Ok(self.read_unchecked(workflow_id, run_id).await?.map(|mut run| {
+            run.relations.has_successor =
+                current.is_some_and(|it| it.relations.first_run_id == run.relations.first_run_id);
+            run
+        }))
+    }
+
+    /// Refuses a run whose state cannot move, and remembers the task queues of an open one.
+    pub(crate) fn check_run(&self, run: &Run) -> Result<()> {
+        if run.is_open() {
+            self.names.add_queue(&run.task_queue);
+            run.state.activities.iter().for_each(|activity| self.names.add_queue(&activity.task_queue));
+        }
+        let applies = |blocker: &&Blocker| run.is_open() || matches!(blocker, Blocker::FailingCallback(_));
+        if let Some(blocker) = run.relations.blocker.as_ref().filter(applies) {
+            return Err(blocker.refusal(run));
+        }
+        for failure in run.state.activities.iter().filter_map(|activity| activity.last_failure.as_ref()) {
+            events::decode::<Failure>(run, failure.encode_to_vec().into())?;
+        }
+        Ok(())
+    }
+
+    /// Converts the public description of a run.
+    pub(crate) fn run_of(&self, described: DescribeWorkflowExecutionResponse) -> Run {
+        super::described::convert(self.namespace_id(), described)
+    }
+
+    /// Reads a run, whether or not it can move. Temporal's own workflows count as missing.
+    pub(crate) async fn read_unchecked(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
         let execution = WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() };
         let run = if self.has_admin { self.read_stored(execution).await } else { self.read_described(execution).await };
-        run.map_err(|error| {
+        let run = run.map_err(|error| {
             let named = Run { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned(), ..Run::default() };
             events::refuse_if_undecodable(&named, error)
-        })
+        })?;
+        Ok(run.filter(|run| run.task_queue != INTERNAL_TASK_QUEUE).map(|mut run| {
+            run.state.is_current = run_id.is_empty();
+            run
+        }))
     }
 }
 
@@ -144,6 +173,17 @@ impl Run {
             found.extend(children.map(|(child, _)| child.clone()).chain(self.relations.parent.clone()));
         }
         found
+    }
+
+    /// Returns the workflows that may be open because of this run: its pending children, and an open run's parent.
+    pub(crate) fn family(&self) -> Vec<Relative> {
+        let children = self.relations.children.iter().map(|(child, _)| child.clone());
+        children.chain(self.relations.parent.clone().filter(|_| self.is_open())).collect()
+    }
+
+    /// Returns a number that changes when what keeps the run unsettled has ended, however busy the run is.
+    pub(crate) fn version(&self) -> i64 {
+        self.relations.oldest_request.or(self.relations.task_began.as_ref().map(nanos)).unwrap_or(self.transitions)
     }
 
     /// Returns how findings name the run.
@@ -174,7 +214,9 @@ impl Run {
         if !namespace_id.is_empty() && namespace_id != self.relations.namespace_id {
             self.relations.blocker =
                 Some(Blocker::OtherNamespace { relation: "child", workflow_id: child.workflow_id });
-        } else if !child.run_id.is_empty() {
+        } else if child.run_id.is_empty() {
+            self.relations.has_unanswered_request = true;
+        } else {
             self.relations.children.push((child, ParentClosePolicy::try_from(policy).unwrap_or_default()));
         }
     }

@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::enums::v1::{
 };
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::schedule::v1::schedule_action::Action;
-use bristlecone_proto::temporal::api::schedule::v1::{ScheduleActionResult, ScheduleInfo};
+use bristlecone_proto::temporal::api::schedule::v1::{ScheduleActionResult, ScheduleInfo, ScheduleListEntry};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeScheduleRequest, DescribeScheduleResponse, DescribeWorkflowExecutionResponse,
     GetWorkflowExecutionHistoryRequest, GetWorkflowExecutionHistoryResponse, ListSchedulesRequest,
@@ -22,13 +22,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bytes::Bytes;
 use tonic::Status;
 
-use super::{PAGE_SIZE, Page, Result, Run, Source, is_denied, refused, unless_missing, wire};
+use super::{PAGE_SIZE, Page, Result, Run, Source, is_denied, refused, unless_missing, unless_unimplemented, wire};
 use crate::temporal::decode;
 
 /// The workflow behind a schedule has this type. Its id is encoded like that of our entity.
 const SCHEDULER_TYPE: &str = "temporal-sys-scheduler-workflow";
 /// An action that starts further from its time than this may be part of a backfill.
 const ON_TIME_NANOS: i64 = 5_000 * NANOS_PER_MS;
+/// The longest notes that a cutover can keep within its own. Temporal allows 1,000 bytes in all.
+const NOTES_BYTES_MAX: usize = 900;
 
 /// Returns whether Temporal may start actions of this schedule even while it is paused.
 pub fn has_manual_actions(schedule: &ImportSchedule) -> bool {
@@ -47,15 +49,42 @@ impl Source {
     /// # Errors
     /// The call failed.
     pub async fn list_schedules(&self, token: Bytes) -> Result<Page<String>> {
+        let page = self.list_schedule_entries(token).await?;
+        Ok(Page { items: page.items.into_iter().map(|entry| entry.schedule_id).collect(), next: page.next })
+    }
+
+    /// Returns the ids of up to `limit` schedules that will take further actions.
+    pub(crate) async fn active_schedules(&self, limit: usize) -> Result<Vec<String>> {
+        let (mut active, mut token) = (Vec::new(), Some(Bytes::new()));
+        while let Some(position) = token {
+            let page = self.list_schedule_entries(position).await?;
+            for ScheduleListEntry { schedule_id, info, .. } in page.items {
+                // The listing lags, so the description decides.
+                if active.len() < limit
+                    && info.is_some_and(|info| !info.paused && !info.future_action_times.is_empty())
+                    && self.read_schedule(&schedule_id).await?.as_ref().is_some_and(is_active)
+                {
+                    active.push(schedule_id);
+                }
+            }
+            token = Some(page.next).filter(|next| !next.is_empty());
+        }
+        Ok(active)
+    }
+
+    async fn list_schedule_entries(&self, token: Bytes) -> Result<Page<ScheduleListEntry>> {
         let request = ListSchedulesRequest {
             namespace: self.name(),
             maximum_page_size: PAGE_SIZE,
             next_page_token: token,
             query: String::new(),
         };
-        let page: ListSchedulesResponse = self.client.workflow("ListSchedules", &request).await?;
-        let items = page.schedules.into_iter().map(|entry| entry.schedule_id).collect();
-        Ok(Page { items, next: page.next_page_token })
+        let page: ListSchedulesResponse = match self.client.workflow("ListSchedules", &request).await {
+            // That is a blocker of its own.
+            Err(_) if !self.has_queries => ListSchedulesResponse::default(),
+            page => unless_unimplemented(page)?.unwrap_or_default(),
+        };
+        Ok(Page { items: page.schedules, next: page.next_page_token })
     }
 
     /// Describes a schedule, or returns `None` if there is none with this id.
@@ -68,16 +97,22 @@ impl Source {
             unless_missing(self.client.workflow("DescribeSchedule", &request).await)?;
         let action = described.as_ref().and_then(|it| it.schedule.as_ref()?.action.as_ref()?.action.as_ref());
         if let Some(Action::StartWorkflow(workflow)) = action {
-            self.record_task_queue(workflow.task_queue.as_ref().map_or("", |queue| &queue.name));
+            self.names.add_queue(workflow.task_queue.as_ref().map_or("", |queue| &queue.name));
         }
         Ok(described)
     }
 
-    /// Checks, without a write, that the buffered actions of a schedule could be read.
+    /// Checks, without a write, that a schedule could be paused, and its buffered actions could be read.
     ///
     /// # Errors
-    /// A call failed, or they could not.
+    /// A call failed, or the schedule cannot move.
     pub async fn check_schedule(&self, id: &str, description: &DescribeScheduleResponse) -> Result<()> {
+        let state = description.schedule.as_ref().and_then(|schedule| schedule.state.as_ref());
+        if is_active(description) && state.is_some_and(|state| state.notes.len() > NOTES_BYTES_MAX) {
+            let (problem, remedy) =
+                ("a cutover could not restore its notes", format!("shorten them to {NOTES_BYTES_MAX} bytes"));
+            return Err(refused("long-notes", format_args!("schedule {id}"), problem, &remedy));
+        }
         match description.info.as_ref().filter(|info| info.buffer_size > 0) {
             Some(info) => self.scheduler(id).await?.map_or_else(|| refuse_if_buffered(id, info), |_| Ok(())),
             None => Ok(()),
@@ -200,7 +235,11 @@ impl Source {
     }
 
     /// Returns the first event of a run, or waits for its close event.
-    async fn one_event(&self, run: WorkflowExecution, filter: HistoryEventFilterType) -> Result<Option<Attributes>> {
+    pub(super) async fn one_event(
+        &self,
+        run: WorkflowExecution,
+        filter: HistoryEventFilterType,
+    ) -> Result<Option<Attributes>> {
         let request = GetWorkflowExecutionHistoryRequest {
             namespace: self.name(),
             execution: Some(run),
@@ -212,9 +251,18 @@ impl Source {
         };
         let page: Option<GetWorkflowExecutionHistoryResponse> =
             unless_missing(self.client.workflow("GetWorkflowExecutionHistory", &request).await)?;
-        let events = page.and_then(|page| page.history).unwrap_or_default().events;
-        Ok(events.into_iter().next().and_then(|event| event.attributes))
+        let GetWorkflowExecutionHistoryResponse { history, raw_history, .. } = page.unwrap_or_default();
+        // Temporal can be set to send the stored batch instead, which ends with the close event.
+        let stored = raw_history.into_iter().next().map(|blob| decode("GetWorkflowExecutionHistory", blob.data));
+        let mut events = stored.transpose()?.or(history).unwrap_or_default().events.into_iter();
+        let event = if request.wait_new_event { events.next_back() } else { events.next() };
+        Ok(event.and_then(|event| event.attributes))
     }
+}
+
+fn is_active(description: &DescribeScheduleResponse) -> bool {
+    let is_paused = description.schedule.as_ref().and_then(|it| it.state.as_ref()).is_some_and(|state| state.paused);
+    !is_paused && description.info.as_ref().is_some_and(|info| !info.future_action_times.is_empty())
 }
 
 /// Refuses a schedule whose state Temporal does not show, if it has buffered actions.

@@ -2,18 +2,29 @@
 //!
 //! # Contract
 //! Temporal keeps such effects in queues that cannot be read, so they are inferred from the state at both ends. The
-//! importer finds those that an open run shows by itself: unanswered signals, cancellations and child starts.
+//! importer also finds an open run's unanswered signals and cancellations, which the public API does not show.
+
+use std::time::Duration;
 
 use bristlecone_machine::time::{NANOS_PER_MS, nanos};
-use bristlecone_proto::temporal::api::enums::v1::{ParentClosePolicy, WorkflowExecutionStatus};
+use bristlecone_proto::record::SourceFinding;
+use bristlecone_proto::temporal::api::enums::v1::{EventType, ParentClosePolicy, WorkflowExecutionStatus};
 
-use super::{Relative, Result, Run, Source};
+use super::{Ability, Relative, Result, Run, Source, blocker, is_reset};
 
+/// A run that is unsettled for this long without any progress is a blocker.
+pub(crate) const STALL_TIME: Duration = Duration::from_secs(15);
 /// The most resets of a parent that are followed.
 const RESETS_MAX: usize = 16;
 /// If a child's run starts this long after its parent closed, the parent close policy has already been applied, and is
 /// not pending.
 const POLICY_NANOS_MAX: i64 = 60_000 * NANOS_PER_MS;
+
+/// Returns the blocker for a run that has been unsettled for [`STALL_TIME`].
+pub(crate) fn stalled(subject: &str, reason: &str) -> SourceFinding {
+    let remedy = "wait until Temporal has done that, or terminate the workflow that waits";
+    blocker("stalled", subject, format_args!("for over {STALL_TIME:?}, {reason}"), remedy)
+}
 
 impl Source {
     /// Returns why the run must be read again before a cutover, or `None` if its state is complete. Reads the parent
@@ -28,12 +39,18 @@ impl Source {
         if run.relations.has_due_callback {
             return Ok(Some("Temporal has not delivered one of its completion callbacks yet".to_owned()));
         }
+        if run.is_open() && run.relations.has_unanswered_request {
+            return Ok(Some("it waits for Temporal to deliver a message or to start a child".to_owned()));
+        }
         if run.is_open() {
             let may_hide_events = run.has_workflow_task && !self.has_admin;
             return Ok(may_hide_events.then(|| "a workflow task is running, which hides new events".to_owned()));
         }
         // Temporal neither reports a run that a reset has ended, nor applies its close policies.
-        if run.status == WorkflowExecutionStatus::Terminated && !run.state.reset_run_id.is_empty() {
+        if run.status == WorkflowExecutionStatus::Terminated
+            && !run.state.reset_run_id.is_empty()
+            && self.has(Ability::ResetWithChildren)
+        {
             return Ok(None);
         }
         let is_final = !run.relations.has_successor && run.status != WorkflowExecutionStatus::ContinuedAsNew;
@@ -55,7 +72,7 @@ impl Source {
         let closed = |run: &Run| nanos(&run.close_time.unwrap_or_default());
         let (mut run_id, mut was_closed) = (parent.run_id.clone(), false);
         for _ in 0..RESETS_MAX {
-            let Some(found) = self.read_unchecked(&parent.workflow_id, &run_id).await? else { break };
+            let Some(found) = self.read_relative(&parent.workflow_id, &run_id).await? else { break };
             let mut pending = found.relations.children.iter().map(|(pending, _)| pending);
             let is_pending =
                 pending.any(|it| it.workflow_id == child.workflow_id && it.run_id == child.relations.first_run_id);
@@ -80,19 +97,39 @@ impl Source {
         if policy == ParentClosePolicy::Abandon {
             return Ok(false);
         }
-        let current = self.read_unchecked(&child.workflow_id, "").await?;
+        let current = self.read_relative(&child.workflow_id, "").await?;
         // Temporal applies no policy to a child that its parent has inherited through a reset.
         let is_own = |run: &Run| run.relations.parent.as_ref().is_some_and(|it| it.run_id == parent.run_id);
-        let Some(current) =
+        let Some(mut current) =
             current.filter(|it| it.is_open() && it.relations.first_run_id == child.run_id && is_own(it))
         else {
             return Ok(false);
         };
+        let mut history = self.history(&current, 1);
+        while current.relations.needs_history
+            && let Some(batches) = history.next().await?
+        {
+            for event in batches.iter().flat_map(|batch| &batch.events) {
+                current.relations.is_reset |= is_reset(event);
+                current.relations.is_cancel_requested |=
+                    event.event_type() == EventType::WorkflowExecutionCancelRequested;
+            }
+        }
         // A child can outlive the policy: through a reset, or by continuing as new after it was asked to cancel.
         let later = nanos(&current.relations.start_time) - nanos(&parent.close_time.unwrap_or_default());
         Ok(match policy {
             ParentClosePolicy::RequestCancel => !current.relations.is_cancel_requested && later <= 0,
             _ => later <= if current.relations.is_reset { 0 } else { POLICY_NANOS_MAX },
         })
+    }
+
+    /// Reads a parent or a child, without evicting it while it is open.
+    async fn read_relative(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
+        if self.evicts_runs()
+            && let Some(open) = self.public().read_unchecked(workflow_id, run_id).await?.filter(Run::is_open)
+        {
+            return Ok(Some(open));
+        }
+        self.read_unchecked(workflow_id, run_id).await
     }
 }

@@ -60,6 +60,7 @@ fn parts(stored: &MutableState) -> Vec<String> {
 
 fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
     let (info, execution) = (stored.execution_info.unwrap_or_default(), stored.execution_state.unwrap_or_default());
+    let start_time = if_set(execution.start_time).or(info.start_time);
     let request_id = |(id, info): (String, wire::RequestIdInfo)| {
         (id, record::RequestIdInfo { event_type: info.event_type, event_id: info.event_id.max(0), signal_hash: 0 })
     };
@@ -73,7 +74,7 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
         versioning: info.versioning_info,
         reset_run_id: info.reset_run_id,
         cancel_request_id: info.cancel_request_id,
-        start_time: execution.start_time,
+        start_time,
         ..RunState::default()
     };
     // Temporal keeps them in a set, so their order differs from read to read.
@@ -84,12 +85,18 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
         state.request_ids.insert(execution.create_request_id, started);
     }
     let first_run_ids = [execution.first_execution_run_id, info.first_execution_run_id, execution.run_id.clone()];
+    let starts = stored.child_execution_infos.iter().filter(|(_, it)| it.started_run_id.is_empty()).map(|(id, _)| id);
+    let oldest_request =
+        starts.chain(stored.signal_infos.keys()).chain(stored.request_cancel_infos.keys()).min().copied();
     let relations = Relations {
         namespace_id: info.namespace_id,
         first_run_id: first_run_ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default(),
-        start_time: execution.start_time.unwrap_or_default(),
+        start_time: start_time.unwrap_or_default(),
         is_reset: !info.original_execution_run_id.is_empty() && info.original_execution_run_id != execution.run_id,
         is_cancel_requested: info.cancel_requested,
+        needs_history: info.original_execution_run_id.is_empty(),
+        has_unanswered_request: oldest_request.is_some(),
+        oldest_request,
         ..Relations::default()
     };
     let mut run = Run {
@@ -180,7 +187,9 @@ fn activity(scheduled_event_id: i64, info: ActivityInfo) -> record::Activity {
         heartbeat_timeout: info.heartbeat_timeout,
         retry_policy: info.has_retry_policy.then_some(retry_policy),
         attempt: info.attempt.max(1),
-        first_scheduled_time: if_set(info.first_scheduled_time),
+        // Without either, the scheduled event has the time. A reset changes it only for a first attempt.
+        first_scheduled_time: if_set(info.first_scheduled_time)
+            .or(if_set(info.scheduled_time).filter(|_| info.attempt <= 1)),
         scheduled_time: if_set(info.scheduled_time),
         started_time: info.started_time.filter(|_| is_started),
         request_id: if_started(info.request_id),

@@ -1,6 +1,7 @@
 //! The parts of Temporal's admin service that we read: wire-compatible subsets of its messages.
 //!
-//! The numbers are those of `proto/internal/temporal/server/api` in Temporal 1.31 and 1.32.
+//! The numbers are those of `proto/internal/temporal/server/api` in Temporal 1.22 to 1.32. Older releases lack
+//! some fields, but none was reassigned.
 
 #![allow(missing_docs, reason = "the messages and fields are Temporal's, and have the same names there")]
 
@@ -45,6 +46,9 @@ pub struct GetWorkflowExecutionRawHistoryRequest {
     pub maximum_page_size: i32,
     #[prost(bytes = "bytes", tag = "8")]
     pub next_page_token: Bytes,
+    /// Where the V2 of the method, which is otherwise the same, has the namespace's id.
+    #[prost(string, tag = "9")]
+    pub v2_namespace_id: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -79,6 +83,10 @@ pub struct MutableState {
     pub activity_infos: BTreeMap<i64, ActivityInfo>,
     #[prost(btree_map = "int64, message", tag = "3")]
     pub child_execution_infos: BTreeMap<i64, ChildExecutionInfo>,
+    #[prost(btree_map = "int64, message", tag = "4")]
+    pub request_cancel_infos: BTreeMap<i64, Unread>,
+    #[prost(btree_map = "int64, message", tag = "5")]
+    pub signal_infos: BTreeMap<i64, Unread>,
     #[prost(string, repeated, tag = "6")]
     pub signal_requested_ids: Vec<String>,
     #[prost(message, optional, tag = "7")]
@@ -111,6 +119,9 @@ pub struct ExecutionInfo {
     pub parent_run_id: String,
     #[prost(string, tag = "9")]
     pub task_queue: String,
+    /// Later releases have it in the execution state.
+    #[prost(message, optional, tag = "20")]
+    pub start_time: Option<Timestamp>,
     #[prost(int64, tag = "23")]
     pub workflow_task_scheduled_event_id: i64,
     #[prost(int64, tag = "24")]

@@ -8,10 +8,34 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::google::rpc;
 use tonic::{Code, Status};
 
+const NOT_TEMPORAL: &str = "that server is Bristlecone; --temporal-address must lead to Temporal's frontend, so it \
+                            must not be a name that is switched to this cluster. Repeat the `migrate` command with \
+                            another address";
+
+/// Returns a node's response to a call that was meant for Temporal.
+pub fn not_temporal() -> Status {
+    Status::failed_precondition(NOT_TEMPORAL)
+}
+
+/// Returns whether the status is [`not_temporal`].
+pub fn is_not_temporal(status: &Status) -> bool {
+    status.message() == NOT_TEMPORAL
+}
+
+/// Returns whether the server has responded in another protocol, such as HTTP/1 or TLS.
+pub(super) fn is_not_http2(error: &dyn std::error::Error) -> bool {
+    error.to_string().contains("frame with invalid size")
+}
+
 /// Returns whether Temporal has rejected the caller's credentials, as opposed to denying an operation to everyone.
 pub fn is_unauthorized(status: &Status) -> bool {
     status.code() == Code::Unauthenticated
         || (status.code() == Code::PermissionDenied && status.message() == "Request unauthorized.")
+}
+
+/// Returns whether Temporal's settings have turned off a feature.
+pub fn is_disabled(status: &Status) -> bool {
+    status.code() == Code::PermissionDenied && status.message().contains("disabled")
 }
 
 /// Returns whether Temporal has rejected a long poll because its deadline is too close.

@@ -5,24 +5,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
+use bristlecone_base::memory;
 use bristlecone_base::tls::client::{ApiChannel, ApiKey, ClientTls, Connector, Flags, Trust};
 use bristlecone_base::tls::pem::{self, Pem};
 use bristlecone_base::tls::{Purpose, unix_now};
 use bristlecone_proto::grpc::RawCodec;
 use bristlecone_proto::record::TemporalEndpoint;
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use http::uri::PathAndQuery;
+use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
+use tonic::body::Body;
 use tonic::client::Grpc;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
+use tower::ServiceExt;
 
-use super::{Call, Dialer, RESPONSE_BYTES_MAX, Temporal};
+use super::pool::Pool;
+use super::{Call, Dialer, MIGRATION_HEADER, RESPONSE_BYTES_MAX, Temporal};
 
-/// A call that times out after this much silence replaces the connection. TCP takes many minutes to notice that its
-/// peer has vanished.
+/// A call that times out after this much silence replaces the silent channels. TCP takes many minutes to notice that
+/// its peer has vanished.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Connects over the operating system's network.
@@ -33,16 +39,25 @@ pub struct SystemDialer;
 struct Connection {
     address: String,
     connector: Connector,
-    /// The channel, and when it was created or last carried a response.
-    channel: Mutex<(ApiChannel, Instant)>,
+    for_short_calls: Mutex<Pool<Channel>>,
+    for_waits: Mutex<Pool<Channel>>,
+}
+
+/// One HTTP/2 connection.
+#[derive(Debug)]
+struct Channel {
+    inner: ApiChannel,
+    /// When it was created, or last carried a response.
+    heard: Mutex<Instant>,
 }
 
 impl Dialer for SystemDialer {
     fn dial(&self, endpoint: &TemporalEndpoint) -> Result<Arc<dyn Temporal>, Status> {
         let invalid = |error: anyhow::Error| Status::invalid_argument(format!("{error:#}"));
         let connector = connector(endpoint).map_err(invalid)?;
-        let channel = Mutex::new((connector.channel(&endpoint.address, None).map_err(invalid)?, Instant::now()));
-        Ok(Arc::new(Connection { address: endpoint.address.clone(), connector, channel }))
+        connector.channel(&endpoint.address, None).map_err(invalid)?;
+        let (for_short_calls, for_waits) = (Mutex::new(Pool::new()), Mutex::new(Pool::new()));
+        Ok(Arc::new(Connection { address: endpoint.address.clone(), connector, for_short_calls, for_waits }))
     }
 }
 
@@ -52,6 +67,7 @@ impl Dialer for SystemDialer {
 /// Says whether it is unreachable, or which flag to change.
 pub async fn check_connection(endpoint: &TemporalEndpoint) -> Result<(), String> {
     let connector = connector(endpoint).map_err(|error| format!("{error:#}"))?;
+    connector.channel(&endpoint.address, None).map_err(|error| format!("{error:#}"))?;
     connector.check(&endpoint.address).await.map_err(|error| unreachable(&endpoint.address, &error))
 }
 
@@ -59,12 +75,15 @@ impl Temporal for Connection {
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Bytes, Status>> {
         async move {
             let deadline = Instant::now() + call.timeout;
-            match timeout_at(deadline, self.send(call)).await.map_err(|_| self.timed_out())? {
+            let pool = if call.may_wait { &self.for_waits } else { &self.for_short_calls };
+            let channel = pool.lock().acquire(|| self.open())?;
+            let timed_out = || self.timed_out(pool, &channel);
+            match timeout_at(deadline, self.send(&channel, call)).await.map_err(|_| timed_out())? {
                 // Only a status that was made on this side has a source. Its code is arbitrary.
-                Err(status) if status.source().is_some() && Instant::now() >= deadline => Err(self.timed_out()),
+                Err(status) if status.source().is_some() && Instant::now() >= deadline => Err(timed_out()),
                 Err(status) if status.source().is_some() => Err(self.broken(&status)),
                 outcome => {
-                    self.channel.lock().1 = Instant::now();
+                    *channel.heard.lock() = Instant::now();
                     outcome
                 }
             }
@@ -74,24 +93,28 @@ impl Temporal for Connection {
 }
 
 impl Connection {
-    async fn send(&self, call: Call) -> Result<Bytes, Status> {
+    fn open(&self) -> Result<Channel, Status> {
+        let inner = self.connector.channel(&self.address, None).map_err(|error| self.broken(error.as_ref()))?;
+        Ok(Channel { inner, heard: Mutex::new(Instant::now()) })
+    }
+
+    async fn send(&self, channel: &Channel, call: Call) -> Result<Bytes, Status> {
         let path = PathAndQuery::try_from(call.path).map_err(|_| Status::invalid_argument("invalid method name"))?;
         let mut request = Request::new(call.request);
         *request.metadata_mut() = call.metadata;
         request.set_timeout(call.timeout);
-        let channel = self.channel.lock().0.clone();
+        request.metadata_mut().insert(MIGRATION_HEADER, MetadataValue::from_static("1"));
+        let channel = channel.inner.clone().map_response(|response| response.map(Body::new).map(charged));
         let mut grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         grpc.ready().await.map_err(|error| self.broken(&error))?;
         Ok(grpc.unary(request, path, RawCodec).await?.into_inner())
     }
 
-    /// Returns the error for a timeout, and replaces a silent connection. Calls in flight keep the old one.
-    fn timed_out(&self) -> Status {
-        let mut current = self.channel.lock();
-        if current.1.elapsed() >= SILENCE_MAX
-            && let Ok(channel) = self.connector.channel(&self.address, None)
-        {
-            *current = (channel, Instant::now());
+    /// Returns the error for a timeout, and replaces the silent channels. Calls in flight keep the old ones.
+    fn timed_out(&self, pool: &Mutex<Pool<Channel>>, channel: &Channel) -> Status {
+        let is_alive = |channel: &Channel| channel.heard.lock().elapsed() < SILENCE_MAX;
+        if !is_alive(channel) {
+            pool.lock().retain(is_alive);
         }
         Status::deadline_exceeded(format!("Temporal at {} did not respond in time", self.address))
     }
@@ -102,6 +125,23 @@ impl Connection {
         }
         Status::unavailable(unreachable(&self.address, error))
     }
+}
+
+/// Charges a response to the memory of the current call as soon as its length has arrived, before it is buffered.
+fn charged(body: Body) -> Body {
+    // A flag for compression, and the length.
+    let mut prefix = Vec::with_capacity(5);
+    Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {
+        let frame = frame?;
+        if let Some(data) = frame.data_ref().filter(|_| prefix.len() < 5) {
+            prefix.extend(data.iter().take(5 - prefix.len()));
+            if let Some(length) = prefix.get(1..).and_then(|length| <[u8; 4]>::try_from(length).ok()) {
+                let charge = memory::charge_response(u32::from_be_bytes(length) as usize);
+                charge.map_err(|exhausted| Status::resource_exhausted(exhausted.to_string()))?;
+            }
+        }
+        Ok::<_, Status>(frame)
+    })))
 }
 
 fn connector(endpoint: &TemporalEndpoint) -> anyhow::Result<Connector> {
@@ -129,5 +169,7 @@ fn connector(endpoint: &TemporalEndpoint) -> anyhow::Result<Connector> {
 }
 
 fn unreachable(address: &str, error: &dyn Error) -> String {
-    format!("cannot reach Temporal at {address}: {error}")
+    let hint =
+        if super::errors::is_not_http2(error) { "; check that this is its gRPC port, and --temporal-tls" } else { "" };
+    format!("cannot reach Temporal at {address}: {error}{hint}")
 }

@@ -1,7 +1,7 @@
 // Application for the migration drill: migration ADDRESS NAMESPACE. See cluster-tests/migration/test_drill.py.
 //
-// It retries nothing itself, and any error ends the process. No workflow ignores duplicates, so a lost or repeated
-// message changes a balance.
+// It retries nothing itself, and any error but a query's timeout ends the process. No workflow ignores duplicates, so
+// a lost or repeated message changes a balance.
 package main
 
 import (
@@ -19,12 +19,14 @@ import (
 
 	"go.temporal.io/api/enums/v1"
 	"go.temporal.io/api/serviceerror"
+	"go.temporal.io/api/workflowservice/v1"
 	"go.temporal.io/sdk/activity"
 	"go.temporal.io/sdk/client"
 	sdklog "go.temporal.io/sdk/log"
 	"go.temporal.io/sdk/temporal"
 	"go.temporal.io/sdk/worker"
 	"go.temporal.io/sdk/workflow"
+	"google.golang.org/grpc"
 
 	"bristlecone/sdk/bank"
 )
@@ -48,10 +50,14 @@ var (
 	started   atomic.Int64
 	completed [clients]atomic.Int64
 	// Temporal's import restarts the count of an activity that waits for its next attempt.
-	isLeaving   atomic.Bool
-	isStopped   atomic.Bool
-	escrowToken = make(chan []byte, 1)
-	retry       = &temporal.RetryPolicy{InitialInterval: 100 * time.Millisecond}
+	isLeaving    atomic.Bool
+	isStopped    atomic.Bool
+	isReleased   atomic.Bool
+	infersStages atomic.Bool
+	escrowToken  = make(chan []byte, 1)
+	retry        = &temporal.RetryPolicy{InitialInterval: 100 * time.Millisecond}
+	// When each query that timed out began and ended, in Unix milliseconds.
+	timeouts []string
 )
 
 // Transfer returns the number of signals and updates that it has received.
@@ -90,6 +96,26 @@ func Escrow(ctx workflow.Context) (result string, err error) {
 	return result, err
 }
 
+// Loan returns the balance of its child. The drill resets it, and a run that starts the child again uses another id.
+func Loan(ctx workflow.Context) (balance int64, err error) {
+	ctx = workflow.WithChildOptions(ctx, workflow.ChildWorkflowOptions{
+		WorkflowID: fmt.Sprint("go-collateral-", workflow.Now(ctx).UnixMilli()), WorkflowTaskTimeout: taskTimeout,
+	})
+	err = workflow.ExecuteChildWorkflow(ctx, bank.Account, int64(0), creditsPerRun).Get(ctx, &balance)
+	return balance, err
+}
+
+// Debt has an activity with a deadline, which is retried every second during the cutover.
+func Debt(ctx workflow.Context) (result string, err error) {
+	ctx = workflow.WithActivityOptions(ctx, workflow.ActivityOptions{
+		StartToCloseTimeout:    taskTimeout,
+		ScheduleToCloseTimeout: time.Hour,
+		RetryPolicy:            &temporal.RetryPolicy{BackoffCoefficient: 1},
+	})
+	err = workflow.ExecuteActivity(ctx, Collect).Get(ctx, &result)
+	return result, err
+}
+
 // Fee is started by a schedule, and pays 1 to the ledger.
 func Fee(ctx workflow.Context) error {
 	id := workflow.GetInfo(ctx).WorkflowExecution.ID
@@ -113,10 +139,7 @@ func Ledger(ctx workflow.Context) error {
 // Confirm fails its first attempt, and leaves a later one to be completed with its token.
 func Confirm(ctx context.Context, isEscrow bool) (string, error) {
 	info := activity.GetInfo(ctx)
-	_, hasRun := attempts.LoadOrStore(fmt.Sprint(info.WorkflowExecution.ID, " ", info.Attempt), nil)
-	if hasRun && !(isLeaving.Load() && info.Attempt == 1) {
-		log.Fatalf("FAILED: attempt %d of %s ran twice", info.Attempt, info.WorkflowExecution.ID)
-	}
+	recordAttempt(info)
 	if info.Attempt == 1 {
 		return "", errors.New("try again")
 	}
@@ -126,6 +149,22 @@ func Confirm(ctx context.Context, isEscrow bool) (string, error) {
 		time.AfterFunc(200*time.Millisecond, func() { complete(info.TaskToken) })
 	}
 	return "", activity.ErrResultPending
+}
+
+// Collect fails until the escrow is released.
+func Collect(ctx context.Context) (string, error) {
+	recordAttempt(activity.GetInfo(ctx))
+	if !isReleased.Load() {
+		return "", errors.New("try again")
+	}
+	return "collected", nil
+}
+
+func recordAttempt(info activity.Info) {
+	_, hasRun := attempts.LoadOrStore(fmt.Sprint(info.WorkflowExecution.ID, " ", info.Attempt), nil)
+	if hasRun && !(isLeaving.Load() && info.Attempt == 1) {
+		log.Fatalf("FAILED: attempt %d of %s ran twice", info.Attempt, info.WorkflowExecution.ID)
+	}
 }
 
 func complete(token []byte) {
@@ -199,6 +238,39 @@ func runTransfer(amount int64) {
 	checkEqual("the result of "+id, result[int64](id), 2)
 }
 
+// inferStage gives an update's response the stage that Temporal 1.22 omits, without which the SDK repeats the call.
+func inferStage(
+	ctx context.Context, method string, request, reply any,
+	channel *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+) error {
+	err := invoke(ctx, method, request, reply, channel, options...)
+	response, _ := reply.(*workflowservice.UpdateWorkflowExecutionResponse)
+	if response.GetOutcome() != nil && infersStages.Load() {
+		response.Stage = enums.UPDATE_WORKFLOW_EXECUTION_LIFECYCLE_STAGE_COMPLETED
+	}
+	return err
+}
+
+// runQueries checks that the ledger never shrinks. On any server, a query times out if a crash loses its task.
+func runQueries() {
+	for seen := 0; !isStopped.Load(); time.Sleep(100 * time.Millisecond) {
+		began := time.Now()
+		response, err := connection.QueryWorkflow(ctx, "go-ledger", "", "fees")
+		var timeout *serviceerror.DeadlineExceeded
+		if errors.As(err, &timeout) {
+			timeouts = append(timeouts, fmt.Sprint(began.UnixMilli(), "-", time.Now().UnixMilli()))
+			continue
+		}
+		check("querying the ledger", err)
+		var fees []string
+		check("decoding the ledger", response.Get(&fees))
+		if len(fees) < seen {
+			log.Fatalf("FAILED: the ledger shrank from %d fees to %d", seen, len(fees))
+		}
+		seen = len(fees)
+	}
+}
+
 func open() {
 	for account := range int64(accounts) {
 		start(accountID(account), bank.Account, int64(0), creditsPerRun)
@@ -206,6 +278,8 @@ func open() {
 	start("go-payer", bank.Account, int64(0), creditsPerRun)
 	start("go-ledger", Ledger)
 	start("go-escrow", Escrow)
+	start("go-loan", Loan)
+	start("go-debt", Debt)
 	_, err := connection.ScheduleClient().Create(ctx, client.ScheduleOptions{
 		ID:      "go-fees",
 		Spec:    client.ScheduleSpec{Intervals: []client.ScheduleIntervalSpec{{Every: 4 * time.Second}}},
@@ -219,7 +293,7 @@ func open() {
 }
 
 func register(registry interface{ RegisterWorkflow(any) }) {
-	for _, function := range []any{bank.Account, Transfer, Move, Escrow, Fee, Ledger} {
+	for _, function := range []any{bank.Account, Transfer, Move, Escrow, Loan, Debt, Fee, Ledger} {
 		registry.RegisterWorkflow(function)
 	}
 }
@@ -227,11 +301,14 @@ func register(registry interface{ RegisterWorkflow(any) }) {
 func main() {
 	log.SetFlags(log.Lmicroseconds | log.LUTC)
 	var err error
-	connection, err = client.Dial(client.Options{HostPort: os.Args[1], Namespace: os.Args[2], Logger: logger})
+	options := client.Options{HostPort: os.Args[1], Namespace: os.Args[2], Logger: logger}
+	options.ConnectionOptions.DialOptions = []grpc.DialOption{grpc.WithChainUnaryInterceptor(inferStage)}
+	connection, err = client.Dial(options)
 	check("connecting", err)
 	teller := worker.New(connection, queue, worker.Options{OnFatalError: func(err error) { check("the worker", err) }})
 	register(teller)
 	teller.RegisterActivity(Confirm)
+	teller.RegisterActivity(Collect)
 	check("starting the worker", teller.Start())
 	replayer := worker.NewWorkflowReplayer()
 	register(replayer)
@@ -249,7 +326,10 @@ func main() {
 					checkEqual("the result of "+accountID(account), balance, expectedBalance(account))
 				})
 			}
+		case "infer_stages":
+			infersStages.Store(true)
 		case "run":
+			transfers.Go(runQueries)
 			for number := range clients {
 				transfers.Go(func() {
 					for !isStopped.Load() {
@@ -271,10 +351,14 @@ func main() {
 		case "leave":
 			isLeaving.Store(true)
 		case "release":
+			isReleased.Store(true)
 			token := <-escrowToken
 			check("heartbeating", connection.RecordActivityHeartbeat(ctx, token))
 			check("releasing the escrow", connection.CompleteActivity(ctx, token, "released", nil))
 			checkEqual("the escrow", result[string]("go-escrow"), "released")
+			checkEqual("the debt", result[string]("go-debt"), "collected")
+		case "timeouts":
+			reply = strings.Join(timeouts, " ")
 		case "fees":
 			reply = fmt.Sprint(query[int64]("go-payer", "balance"), " ",
 				strings.Join(query[[]string]("go-ledger", "fees"), " "))

@@ -153,6 +153,7 @@ async fn begin(cluster: &TestCluster, node: &Arc<SimNode>) -> Result<(), Status>
         namespace: NAMESPACE.into(),
         target: Some(TemporalEndpoint { address: "temporal.test:7233".into(), ..Default::default() }),
         target_namespace: "elsewhere".into(),
+        dry_run: false,
         options: Some(ExportOptions { pause_max: script::millis(120_000), ..Default::default() }),
     };
     admin(&cluster.world, node).export_namespace(request).await?;
@@ -260,6 +261,9 @@ impl Temporal for Target {
 impl Stored {
     fn serve(&mut self, method: &str, request: Bytes) -> Result<Vec<u8>, Status> {
         Ok(match method {
+            "GetSystemInfo" => {
+                api::GetSystemInfoResponse { server_version: "1.31.0".into(), ..Default::default() }.encode_to_vec()
+            }
             "DescribeCluster" => DescribeClusterResponse { is_global_namespace_enabled: true }.encode_to_vec(),
             "RegisterNamespace" => {
                 let data = decode::<api::RegisterNamespaceRequest>(request)?.data;
@@ -291,6 +295,11 @@ impl Stored {
             "ListSchedules" => {
                 let schedules = Vec::from_iter(self.has_schedule.then(Default::default));
                 api::ListSchedulesResponse { schedules, ..Default::default() }.encode_to_vec()
+            }
+            "DescribeTaskQueue" => {
+                // Temporal's own worker, without a recent poll of any queue.
+                api::DescribeTaskQueueResponse { pollers: vec![Default::default()], ..Default::default() }
+                    .encode_to_vec()
             }
             "ListSearchAttributes" | "AddSearchAttributes" => Vec::new(),
             "ImportWorkflowExecution" => {

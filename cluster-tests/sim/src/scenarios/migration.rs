@@ -266,7 +266,14 @@ async fn reach(cluster: &TestCluster, phase: Phase, attempt: u64) -> anyhow::Res
         ensure!(Instant::now() < end, "violated: migration: it does not reach {phase:?}: {migration:?}");
         if migration.phase() == Phase::Copying && migration.cutover.is_none_or(|it| it.finished.is_some()) {
             let (pause_max, watch, quiet) = (script::millis(20_000), script::millis(4_000), script::millis(0));
-            let request = CutOverMigrationRequest { namespace: NAMESPACE.into(), pause_max, watch, quiet };
+            let request = CutOverMigrationRequest {
+                namespace: NAMESPACE.into(),
+                pause_max,
+                watch,
+                quiet,
+                ignore_direct_workers: true,
+                ..Default::default()
+            };
             // It is requested again if this fails.
             drop(admin(&cluster.world, &importer).cut_over_migration(timed(request)).await);
         }

@@ -37,7 +37,7 @@ pub(crate) async fn export_namespace(
     let namespace = &entry.ok_or_else(|| reply::namespace_not_found(&name))?.record;
     let is_same = |it: &&Migration| it.address() == endpoint.address && it.remote_namespace == remote_namespace;
     let dialed = admin.migrations.dialer.dial(&endpoint).map_err(|error| reply::invalid_argument(error.message()))?;
-    let remote_namespace_id = match namespace.migration.as_deref().filter(is_same) {
+    let remote_namespace_id = match namespace.migration.as_deref().filter(is_same).filter(|_| !request.dry_run) {
         Some(done) if done.phase() == Phase::Exported => {
             // Calls are being forwarded, so credentials that do not work must not replace the old ones.
             export::check_access(Client::new(dialed, &remote_namespace)).await?;
@@ -52,6 +52,13 @@ pub(crate) async fn export_namespace(
             if namespace.migration_phase().is_held() {
                 let summary = status(namespace).summary;
                 return Err(reply::failed_precondition(format!("namespace {name} cannot be exported. {summary}")));
+            }
+            if request.dry_run {
+                let findings =
+                    export::dry_run(&admin.migrations, Client::new(dialed, &remote_namespace), namespace, options)
+                        .await?;
+                let migration = Some(Migration { findings, ..Migration::default() });
+                return Ok(MigrationStatus { namespace: name, migration, summary: "Nothing was changed.".into() });
             }
             export::prepare(Client::new(dialed, &remote_namespace), namespace).await?
         }

@@ -57,6 +57,9 @@ pub(crate) async fn cut_over_migration(
         pause_max: checked(request.pause_max, PAUSE_SECONDS, "the longest pause")?,
         quiet: checked(request.quiet, QUIET_SECONDS, "the quiet time")?,
         watch: checked(request.watch, WATCH_SECONDS, "the time to watch")?,
+        ignores_direct_workers: request.ignore_direct_workers,
+        skips_lock: request.no_lock,
+        is_without_temporal: request.without_temporal,
         ..Cutover::default()
     };
     change(admin, &request.namespace, Kind::RequestCutover(cutover), deadline).await

@@ -3,7 +3,7 @@
 //! # Contract
 //! | After Temporal has responded to | The response is confirmed once |
 //! | --- | --- |
-//! | A write of an entity, or a poll with a task, during an import | The entity's shard has committed a dirty marker |
+//! | A write or a read of an entity, or a poll with a task, during an import | Its shard has committed a dirty marker |
 //! | A request for a further page | It arrives, since the first page was confirmed |
 //! | Any other read or write | A read barrier shows that Temporal still owns the namespace, which is not sealed |
 //!
@@ -19,13 +19,13 @@ use bristlecone_base::memory;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{ForwardedCall, NamespaceEntry};
 use bristlecone_machine::reply::{self, code, plain};
-use bristlecone_migrate::job::{DELETION_MARKER_PREFIX, Writer};
+use bristlecone_machine::time::nanos;
+use bristlecone_migrate::job::{DELETION_MARKER_PREFIX, Poller, QUEUE_MARKER_PREFIX, Writer};
 use bristlecone_migrate::temporal;
 use bristlecone_proto::entity::{AddDirtyMarker, Rejection};
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::migration::Phase;
-use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
-use bristlecone_proto::temporal::api::update::v1::WaitPolicy;
+use bristlecone_proto::temporal::api::enums::v1::TaskQueueType;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use bristlecone_proto::{Message, record};
 use bytes::Bytes;
@@ -35,7 +35,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::layout::{self, Subject};
-use super::{Passage, count, remote_id, tokens};
+use super::{Passage, count, remote_id, requests, tokens};
 use crate::frontend::rpcs::WhileMoving;
 use crate::frontend::{Result, check, entity_id, errors};
 
@@ -101,11 +101,14 @@ impl Passage {
             sleep(POLL_GRACE).await;
         };
         self.note(&self.layout.subject(&self.request, &[]))?;
+        if kind.is_poll() {
+            self.note_poll(namespace);
+        }
         count("forwarded");
         let is_cancelable = self.rpc.may_wait();
         let outcome = tokio::select! {
             biased;
-            outcome = connection.call(call) => Some(outcome.map_err(|status| rejection(&status))),
+            outcome = self.send(&*connection, call) => Some(outcome.map_err(|status| rejection(&status))),
             () = caller.closed(), if is_cancelable => None,
             () = self.wait_while(is_open_at_temporal), if is_cancelable && !kind.is_poll() => None,
             () = overtaken, if is_long_poll => None,
@@ -143,6 +146,25 @@ impl Passage {
         Ok(outcome.map_or(Answer::Again, Answer::Final))
     }
 
+    async fn send(
+        &self,
+        connection: &dyn temporal::Temporal,
+        call: temporal::Call,
+    ) -> std::result::Result<Bytes, Status> {
+        let unchanged = (self.rpc.name == layout::UPDATE)
+            .then(|| Box::new(temporal::Call { request: self.request.clone(), ..call.clone() }));
+        match (connection.call(call).await, unchanged) {
+            // Older releases need a setting to return an update once it is accepted.
+            (Err(status), Some(unchanged)) if temporal::errors::is_disabled(&status) => {
+                connection.call(*unchanged).await
+            }
+            (Ok(response), _) if self.rpc.name == "DescribeSchedule" => {
+                Ok(requests::owners_description(&response).unwrap_or(response))
+            }
+            (outcome, _) => outcome,
+        }
+    }
+
     /// Checks that a task token is Temporal's, and of this namespace. The migration's credentials may be valid in
     /// others too, and Temporal's own check can be turned off.
     fn check_token(&self, namespace: &record::Namespace) -> Result<()> {
@@ -158,7 +180,8 @@ impl Passage {
     /// Returns the call that Temporal gets.
     fn outgoing(&self, namespace: &record::Namespace, is_counted: bool) -> temporal::Call {
         let request = match self.rpc.name {
-            layout::UPDATE if self.call.is_sdk() => Some(until_accepted(&self.request)),
+            layout::UPDATE if self.call.is_sdk() => Some(requests::until_accepted(&self.request)),
+            "UpdateSchedule" => requests::owners_update(&self.request),
             _ if namespace.migration_phase().pauses_polls() => Some(self.layout.without_eager_task(&self.request)),
             _ => None,
         };
@@ -181,14 +204,19 @@ impl Passage {
             metadata,
             request: request.unwrap_or_else(|| self.request.clone()),
             timeout: end.saturating_duration_since(now),
+            may_wait: self.rpc.may_wait() || self.rpc.name == "QueryWorkflow",
         }
     }
 
-    /// Checks that the entity's id is valid for a dirty marker, and records the call's fingerprints, so that its events
-    /// are not reported as direct writes.
+    /// Checks that the call may be forwarded, and that the entity's id is valid for a dirty marker. Records a write's
+    /// fingerprints, so that its events are not reported as direct writes.
     fn note(&self, subject: &Subject) -> Result<()> {
-        if !subject.encoded_id.is_empty() {
-            check::workflow_id(&subject.encoded_id, &self.frontend.settings().core)?;
+        requests::check(self.rpc.name, &self.request, &subject.encoded_id)?;
+        if subject.encoded_id.is_empty() {
+            return Ok(());
+        }
+        check::workflow_id(&subject.encoded_id, &self.frontend.settings().core)?;
+        if self.kind.is_write() {
             let identity = self.layout.identity(&self.request);
             let writer = Writer { namespace_id: &self.namespace_id, workflow_id: &subject.encoded_id, identity };
             let task = tokens::TaskToken::parse(self.layout.token(&self.request)).unwrap_or_default();
@@ -196,6 +224,33 @@ impl Passage {
             self.frontend.metadata().forwarded().note(fingerprints);
         }
         Ok(())
+    }
+
+    /// Records a poll's fingerprint, so that its worker is not reported as direct. The first poll of a queue marks the
+    /// queue dirty, because no open run may name it.
+    fn note_poll(&self, namespace: &record::Namespace) {
+        let Some(queue) = self.layout.queue(&self.request) else { return };
+        let kind = match self.rpc.name {
+            "PollWorkflowTaskQueue" => TaskQueueType::Workflow,
+            "PollActivityTaskQueue" => TaskQueueType::Activity,
+            _ => TaskQueueType::Nexus,
+        };
+        let poller =
+            Poller { namespace_id: &self.namespace_id, queue, kind, identity: self.layout.identity(&self.request) };
+        let forwarded = self.frontend.metadata().forwarded();
+        forwarded.note_poll(poller.of_call(self.frontend.wall()));
+        let started = namespace.migration.as_ref().filter(|it| it.phase().is_importing()).and_then(|it| it.started);
+        if !started.is_some_and(|started| forwarded.note_poll(poller.of_queue(nanos(&started)))) {
+            return;
+        }
+        let (entity, router) =
+            (entity_id(namespace, &format!("{QUEUE_MARKER_PREFIX}{queue}")), self.frontend.router().clone());
+        if check::workflow_id(&entity.encoded_id, &self.frontend.settings().core).is_ok() {
+            self.frontend.tasks().spawn(async move {
+                let marker = AddDirtyMarker { run_ids: Vec::new(), is_from_proxy: true };
+                drop(router.add_dirty_marker(&entity, marker, Instant::now() + CONFIRM_TIME_MIN).await);
+            });
+        }
     }
 
     /// Like [`Passage::confirm`], for a run that Temporal has closed and will delete. That can take it a minute.
@@ -291,18 +346,13 @@ fn is_open_at_temporal(namespace: &record::Namespace) -> bool {
     namespace.is_forwarded() && namespace.migration_phase() != Phase::Sealed
 }
 
-/// Makes an update return once it is accepted, after which its SDK polls that run for the outcome. If its wait were
-/// interrupted instead, the SDK would send it again, perhaps to the next run.
-fn until_accepted(request: &[u8]) -> Bytes {
-    let wait_policy = Some(WaitPolicy { lifecycle_stage: Stage::Accepted.into() });
-    let change = api::UpdateWorkflowExecutionRequest { wait_policy, ..Default::default() };
-    [request, change.encode_to_vec().as_slice()].concat().into()
-}
-
 fn rejection(status: &Status) -> Rejection {
     match status.code() {
         // These are about our credentials. A worker would assume that its own were rejected, and stop.
         _ if temporal::errors::is_unauthorized(status) => bad_credentials(),
+        _ if temporal::errors::is_not_temporal(status) => {
+            plain(code::UNAVAILABLE, format!("cannot forward the call to Temporal: {}", status.message()))
+        }
         Code::Cancelled => plain(code::UNAVAILABLE, "Temporal canceled the call"),
         code => Rejection {
             code: code.into(),

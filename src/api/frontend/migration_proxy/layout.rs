@@ -22,6 +22,7 @@ const WORKFLOW_ID: &[&str] = &[
     "workflow_id",
     "workflow_execution.workflow_id",
     "execution.workflow_id",
+    "update_ref.workflow_execution.workflow_id",
     "operations.start_workflow.workflow_id",
 ];
 const RUN_ID: &[&str] = &[
@@ -48,6 +49,8 @@ pub struct Layout {
     waits: Path,
     request_id: Path,
     identity: Path,
+    /// The name of a polled task queue, and for a sticky queue that of its normal one.
+    queue: (Path, Path),
     schedule_id: Path,
     /// For a deployment or a task queue's configuration: the prefix of the id of its dirty marker, and its name.
     setting: Option<(&'static str, Path)>,
@@ -93,6 +96,7 @@ impl Layout {
             waits: field("wait_new_event"),
             request_id: field("request_id"),
             identity: Path::new(&request, IDENTITY),
+            queue: (field("task_queue.name"), field("task_queue.normal_name")),
             schedule_id: field("schedule_id"),
             setting: match rpc.name {
                 "UpdateTaskQueueConfig" => Some((QUEUE_MARKER_PREFIX, field("task_queue"))),
@@ -134,17 +138,25 @@ impl Layout {
         self.identity.text(request)
     }
 
+    /// Returns the name of the polled task queue, unless it is a sticky one.
+    pub fn queue<'a>(&self, request: &'a [u8]) -> Option<&'a str> {
+        let (name, normal_name) = (self.queue.0.text(request), self.queue.1.text(request));
+        (normal_name.is_empty() || normal_name == name).then_some(name)
+    }
+
     /// Returns whether the response to a poll has a task.
     pub fn has_task(&self, response: &[u8]) -> bool {
         !self.returned_token.bytes(response).is_empty()
     }
 
-    /// Returns what a write or a poll has acted on. `response` is empty if there is none.
+    /// Returns what a write or a poll has acted on, or the workflow or schedule that a read has shown.
+    /// `response` is empty if there is none.
     pub fn subject(&self, request: &[u8], response: &[u8]) -> Subject {
         let task = TaskToken::parse(self.token(request)).unwrap_or_default();
         let encoded_id = match self.schedule_id.text(request) {
             _ if self.kind.is_poll() => self.returned.0.text(response).to_owned(),
-            _ if !self.kind.is_write() => return Subject::default(),
+            "" if self.kind == WhileMoving::Read => self.requested.0.text(request).to_owned(),
+            _ if !self.kind.is_write() && self.kind != WhileMoving::Read => return Subject::default(),
             _ if !self.token.0.is_empty() => task.workflow_id,
             "" => match &self.setting {
                 Some((prefix, name)) => format!("{prefix}{}", name.text(request)),

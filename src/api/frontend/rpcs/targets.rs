@@ -12,6 +12,7 @@ use bristlecone_proto::admin::{ConfigureClusterRequest, CreateJoinTokenResponse}
 use bristlecone_proto::entity::{ActivityTaskToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken};
 use bristlecone_proto::impl_message;
 use bristlecone_proto::migration::{ExportNamespaceRequest, StartMigrationRequest};
+use bristlecone_proto::record::TemporalEndpoint;
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{
@@ -255,11 +256,16 @@ pub(super) fn updated_namespace<'a>(request: &'a UpdateNamespaceRequest, _: &Tok
 }
 
 pub(super) fn source_address<'a>(request: &'a StartMigrationRequest, _: &Tokens) -> Target<'a> {
-    Target::default().with_ids(request.source.iter().map(|source| ("temporal_address", source.address.clone())))
+    Target::default().with_ids(request.source.iter().map(temporal_address))
 }
 
 pub(super) fn target_address<'a>(request: &'a ExportNamespaceRequest, _: &Tokens) -> Target<'a> {
-    Target::default().with_ids(request.target.iter().map(|target| ("temporal_address", target.address.clone())))
+    Target::default().with_ids(request.target.iter().map(temporal_address))
+}
+
+/// An address with a password is refused, but the refusal is recorded too.
+fn temporal_address(endpoint: &TemporalEndpoint) -> (&'static str, String) {
+    ("temporal_address", endpoint.address.rsplit('@').next().unwrap_or_default().to_owned())
 }
 
 pub(super) fn changed_settings<'a>(request: &'a ConfigureClusterRequest, _: &Tokens) -> Target<'a> {

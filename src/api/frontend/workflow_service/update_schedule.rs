@@ -1,6 +1,6 @@
 //! `UpdateSchedule` replaces a schedule's definition and keeps its record of past actions.
 
-use bristlecone_migrate::job::undo_cutover_pause;
+use bristlecone_migrate::job::undo_cutover_changes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateScheduleRequest, UpdateScheduleResponse};
 
 use crate::frontend::{Call, Frontend, Result, check, schedules};
@@ -15,8 +15,8 @@ pub async fn handle(
     check::annotate_types(request.search_attributes.as_mut(), &namespace.record);
     schedules::annotate_types(request.schedule.as_mut(), &namespace.record);
     // A client sends back the state that it has read, which may have been in Temporal during a cutover.
-    if let Some(state) = request.schedule.as_mut().and_then(|schedule| schedule.state.as_mut()) {
-        undo_cutover_pause(state);
+    if let Some(schedule) = &mut request.schedule {
+        undo_cutover_changes(schedule);
     }
     frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(UpdateScheduleResponse {})

@@ -98,7 +98,8 @@ struct Destination {
     /// The namespace that the runs come from, if it is not the one to restore into.
     #[arg(long, value_name = "NAME")]
     source_namespace: Option<String>,
-    /// Restore an open run even if a child that it waits for does not exist. The run then sees that child as failed.
+    /// Restore an open run even if a child that it waits for does not exist, or has been terminated. The run then sees
+    /// that child as failed.
     #[arg(long)]
     allow_missing_children: bool,
     #[command(flatten)]

@@ -11,6 +11,7 @@ const IDS_SHOWN = 5;
 const FINDINGS = {
   KIND_REFUSED: ['danger', 'Cannot move'],
   KIND_DIRECT_WRITER: ['warning', 'Direct writer'],
+  KIND_DIRECT_WORKER: ['warning', 'Direct worker'],
   KIND_DIFFERENCE: ['warning', 'Difference'],
 };
 
@@ -66,7 +67,8 @@ function actions(namespace, phase, refresh) {
   return [
     phase === 'COPYING' && step('Verify', 'VerifyMigration', () => 'This reads every history from Temporal again.'),
     phase === 'COPYING' && step('Cut over', 'CutOverMigration', () => 'This cluster takes the namespace over, and '
-      + 'writes wait for up to 5 seconds. All clients and workers must use this cluster’s address by now.', true),
+      + 'writes wait for up to 5 seconds. All clients and workers must use this cluster’s address by now. '
+      + 'The namespace is then deprecated in Temporal, which cannot be undone.', true),
     [...IMPORTING, ...EXPORTING].includes(phase) && step('Abort', 'AbortMigration',
       () => describeAbort(namespace, phase), true),
   ];

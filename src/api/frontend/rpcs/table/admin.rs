@@ -238,7 +238,8 @@ rpcs! {
         StartMigration {
             types: StartMigrationRequest => MigrationStatus,
             handler: start_migration(request, deadline), status: Served, moving: Local,
-            permission: ClusterAdmin, target: source_address, audit: Always, ids: [namespace, rate, public_api],
+            permission: ClusterAdmin, target: source_address, audit: Always,
+            ids: [namespace, take_over, rate, public_api],
             response: Actual,
             scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
         }
@@ -257,7 +258,8 @@ rpcs! {
         CutOverMigration {
             types: CutOverMigrationRequest => MigrationStatus,
             handler: cut_over_migration(request, deadline), status: Served, moving: Local,
-            permission: ClusterAdmin, audit: Always, ids: [namespace], response: Actual,
+            permission: ClusterAdmin, audit: Always,
+            ids: [namespace, ignore_direct_workers, no_lock, without_temporal], response: Actual,
             scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
         }
         AbortMigration {
@@ -269,8 +271,8 @@ rpcs! {
         ExportNamespace {
             types: ExportNamespaceRequest => MigrationStatus,
             handler: export_namespace(request, deadline), status: Served, moving: Local,
-            permission: ClusterAdmin, target: target_address, audit: Always, ids: [namespace, target_namespace],
-            response: Actual,
+            permission: ClusterAdmin, target: target_address, audit: Always,
+            ids: [namespace, target_namespace, dry_run], response: Actual,
             scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
         }
         RecreateNamespace {

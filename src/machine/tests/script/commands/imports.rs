@@ -58,7 +58,8 @@ impl Commands {
                 }));
             }
             "clear-mark" => {
-                return Some(Kind::ClearDirtyMarker(ClearDirtyMarker { counter: self.imports.counters[line.arg()] }));
+                let counter = self.imports.counters[line.arg()];
+                return Some(Kind::ClearDirtyMarker(ClearDirtyMarker { counter, ..ClearDirtyMarker::default() }));
             }
             "import" if line.value("again").is_some() => {
                 return Some(self.imports.inputs[&line.or("again", "")].clone());
@@ -113,6 +114,7 @@ impl Commands {
         (state.paused, state.notes) = (false, String::new());
         ImportSchedule {
             description: Some(description),
+            cutover_delay: None,
             processed: line.nanos("processed").map(|nanos| timestamp(START + nanos)),
             buffered: stored.head.buffered.clone(),
             backfills: stored.head.backfills.clone(),

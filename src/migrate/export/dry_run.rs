@@ -1,0 +1,81 @@
+//! Makes the checks of an export, without changing anything here or in Temporal.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::migration::finding::Kind;
+use bristlecone_proto::migration::{Finding, Options};
+use bristlecone_proto::node::scan_runs::Part;
+use bristlecone_proto::record::Namespace;
+use futures::future::BoxFuture;
+use tokio::time::{Instant, sleep};
+
+use super::blockers::{self, Lasting};
+use super::target::{Target, rejection};
+use super::{Error, Result, deadline, drain_timeout, pause_max, runs};
+use crate::job::Context;
+use crate::temporal::Client;
+
+/// An activity, a workflow task or a message that lasts this long is reported.
+const SAMPLE_TIME: Duration = Duration::from_secs(2);
+
+/// Returns the blockers of an export, what it would wait for, and its expected pause. Of the closed runs, only the
+/// oldest of each slot are checked.
+///
+/// # Errors
+/// `UNAVAILABLE` if Temporal or a shard does not respond.
+pub fn dry_run<'a>(
+    ctx: &'a Context,
+    client: Client,
+    namespace: &'a Namespace,
+    options: Options,
+) -> BoxFuture<'a, std::result::Result<Vec<Finding>, Rejection>> {
+    Box::pin(async move { check(ctx, client, namespace, options).await.map_err(rejection) })
+}
+
+async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Options) -> Result<Vec<Finding>> {
+    let (id, start) = (&namespace.id, BTreeMap::new());
+    let scan = |part| ctx.scanner.scan_runs(id, part, &start, deadline());
+    let (count, pause) = ctx.expected_pause(id).await?;
+    let fits = blockers::check_copy_time(count, pause.shortest, pause_max(options));
+    // The search for blockers reads every open run in one call.
+    let found = if fits.is_ok() { scan(Part::Blockers).await?.blockers } else { Vec::new() };
+    let (now, began, mut lasting) = (ctx.clock.wall(), Instant::now(), Lasting::default());
+    lasting.update(&found, options, began);
+    if lasting.describe_since(began).is_some() {
+        sleep(SAMPLE_TIME).await;
+        lasting.update(&scan(Part::Blockers).await?.blockers, options, Instant::now());
+    }
+    let closed = scan(Part::Closed).await?.runs;
+    let closed = closed.iter().filter(|run| runs::is_workflow(run)).try_for_each(|run| {
+        runs::is_kept(run, namespace, options, now).map(drop).map_err(|error| error.about(&runs::subject(run)))
+    });
+    let target = Target::new(client, id);
+    let in_temporal = match target.check().await {
+        Ok(Some(_)) => ctx.check_no_workers(id, &target).await,
+        checked => checked.map(drop),
+    };
+    let checks = [
+        ("Temporal", in_temporal),
+        ("the pause", fits),
+        ("open runs", blockers::check_permanent(&found)),
+        ("activities", blockers::check_deadlines(&found, options, now, drain_timeout(options), pause.shortest)),
+        ("closed runs", closed),
+    ];
+    let mut findings = Vec::new();
+    for (subject, outcome) in checks {
+        match outcome {
+            Err(Error::Permanent(reason)) => findings.push(ctx.finding(Kind::Refused, subject.into(), reason)),
+            outcome => outcome?,
+        }
+    }
+    let notes = [
+        ("expected pause", Some(format!("for {count} open runs, {pause}"))),
+        ("must end within --drain-timeout", blockers::of_running_work(&found)),
+        ("must end within --drain-timeout", lasting.describe_since(began)),
+        ("if Temporal creates CHASM schedules", blockers::of_jitter(&found)),
+    ];
+    findings.extend(notes.into_iter().filter_map(|(subject, it)| Some(ctx.finding(Kind::Note, subject.into(), it?))));
+    Ok(findings)
+}

@@ -1,0 +1,123 @@
+//! Records a cutover in Temporal and locks the namespace there, or takes it over from a Temporal that is lost.
+//!
+//! # Contract
+//! The migration's credentials may not allow the record or the lock. That is reported, and does not stop the cutover.
+
+use std::time::Duration;
+
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::ClearDirtyMarker;
+use bristlecone_proto::migration::{Cutover, Phase};
+use tokio::time::{Instant, timeout_at};
+
+use super::copier::subject;
+use super::session::Session;
+use super::{Error, RETRY, Result, call_deadline};
+use crate::source::{self, Ability, Handover, Source};
+
+/// The lock is retried while Temporal is watched, and at least for this long.
+const LOCK_TIME_MIN: Duration = Duration::from_secs(30);
+const PAGE_SIZE: u32 = 500;
+const RECORD: &str = "the record of the handover";
+const LOCK: &str = "the lock of the namespace in Temporal";
+
+impl Session<'_> {
+    /// Records that a cutover has begun. Fails if another has.
+    pub async fn begin_handover(&self) -> Result<()> {
+        let source = self.retry_forever(|| self.refresh()).await;
+        self.check_handover(&source)?;
+        let begun = Handover::Begun(self.cluster_id());
+        self.retry_forever(|| async { self.note_if_denied(source.record_handover(&begun).await) }).await;
+        Ok(())
+    }
+
+    /// Fails if Temporal's record says that the namespace has moved, or is moving to another cluster.
+    pub fn check_handover(&self, source: &Source) -> Result<()> {
+        source.check_handover(&self.cluster_id()).map_or(Ok(()), |found| Err(source::Error::Refused(found).into()))
+    }
+
+    /// Removes the record of a cutover that was rolled back.
+    pub async fn cancel_handover(&self, source: &Source) -> Result<()> {
+        if *source.handover() == Handover::None {
+            return Ok(());
+        }
+        self.note_if_denied(source.record_handover(&Handover::None).await)
+    }
+
+    /// Records the commit, and locks the namespace. Gives up at `end`. Idempotent.
+    pub async fn finish_handover(&self, cutover: &Cutover, end: Instant) {
+        let (queues, committed) = (self.names.recent_queues(), Handover::Committed(self.cluster_id()));
+        let finish = async {
+            let (committed, source) = (&committed, RETRY.begin().run(|| self.source(), Error::is_transient).await?);
+            self.change_source(|source| async move { source.record_handover(committed).await }).await?;
+            if cutover.skips_lock {
+                return Ok(());
+            }
+            self.change_source(|source| async move { source.lock_namespace().await }).await?;
+            if source.has(Ability::QueueConfig) {
+                for name in &(&queues | &self.names.recent_queues()) {
+                    self.change_source(|source| async move { source.lock_queue(name).await }).await?;
+                }
+            }
+            Ok(())
+        };
+        let outcome = timeout_at(end.max(Instant::now() + LOCK_TIME_MIN), finish).await;
+        if let Err(error) =
+            outcome.unwrap_or_else(|_| Err(Error::Transient("Temporal did not accept it in time".into())))
+        {
+            self.add_note(LOCK, &format!("it is incomplete ({error}); block Temporal's address for all applications"));
+        }
+    }
+
+    /// Commits a cutover that copies nothing more, and names the entities whose copies were known to be outdated.
+    pub async fn commit_without_temporal(&self, attempt: u64) -> Result<()> {
+        self.ctx.data.fence_shards(&self.id, call_deadline()).await?;
+        let (mut after, mut count) = (String::new(), 0);
+        loop {
+            let page = self.ctx.scanner.dirty_markers(&self.id, &after, PAGE_SIZE, 0, call_deadline()).await?;
+            let Some(last) = page.items.last() else { break };
+            after.clone_from(&last.encoded_id);
+            for item in page.items {
+                let (kind, business_id) = EntityKind::decode(&item.encoded_id);
+                let (entity, counter) = (self.entity(kind, business_id), item.dirty_marker.unwrap_or_default().counter);
+                self.add_note(
+                    &subject(&entity),
+                    "its last changes were not copied; check it, and reset it if it is stuck",
+                );
+                let clear = ClearDirtyMarker { counter, ..ClearDirtyMarker::default() };
+                self.ctx.router.clear_dirty_marker(&entity, clear, call_deadline()).await?;
+                count += 1;
+            }
+        }
+        let message = format!(
+            "it was made without Temporal, so all that had not been copied is lost. {count} workflows and schedules \
+             were known to be outdated, and the log names each"
+        );
+        self.add_note("the cutover", &message);
+        self.report().await?;
+        self.advance(attempt, Phase::Sealed, Phase::Watching, String::new()).await
+    }
+
+    /// Retries a change. Each attempt first checks the namespace's id, because the operator may reuse its name.
+    async fn change_source<F: Future<Output = source::Result<()>>>(&self, change: impl Fn(Source) -> F) -> Result<()> {
+        let attempt = || async { Ok(change(Box::pin(self.refresh()).await?).await?) };
+        RETRY.begin().run(attempt, Error::is_transient).await
+    }
+
+    fn note_if_denied(&self, outcome: source::Result<()>) -> Result<()> {
+        match outcome.map_err(Error::from) {
+            Err(error) if !error.is_transient() => {
+                self.add_note(
+                    RECORD,
+                    &format!("it cannot be written ({error}), so a second move would not be refused"),
+                );
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
+
+    pub fn cluster_id(&self) -> String {
+        self.ctx.meta.view().cluster.cluster_id.clone()
+    }
+}

@@ -1,0 +1,58 @@
+//! Tells a workflow that is unsettled because it is busy from one that Temporal makes no progress on.
+//!
+//! # Contract
+//! A cutover cannot commit while a workflow is unsettled. A busy one settles once writes wait, but a stalled one would
+//! make them wait in vain. So it must be found before.
+
+use std::collections::BTreeMap;
+
+use tokio::time::Instant;
+
+use crate::source::STALL_TIME;
+
+/// What the unsettled workflows wait for and since when, by their subjects.
+#[derive(Debug, Default)]
+pub(super) struct Stalls(BTreeMap<String, (Unsettled, Instant)>);
+
+/// Why an entity must be copied again, even if nothing marks it dirty again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Unsettled {
+    pub reason: String,
+    /// The id and the version of the run. `None` if the cause certainly ends, at the latest with the seal.
+    pub run: Option<(String, i64)>,
+}
+
+impl Stalls {
+    /// Takes all that a pass has left unsettled. Returns the subjects and reasons of those that have stalled.
+    pub fn update(&mut self, unsettled: &[(String, Unsettled)], now: Instant) -> Vec<(String, String)> {
+        let since = |subject, state| self.0.get(subject).filter(|(known, _)| known == state).map_or(now, |it| it.1);
+        let tracked = unsettled.iter().filter(|(_, state)| state.run.is_some());
+        self.0 = tracked.map(|(subject, state)| (subject.clone(), (state.clone(), since(subject, state)))).collect();
+        let stalled = self.0.iter().filter(|(_, (_, since))| now.duration_since(*since) >= STALL_TIME);
+        stalled.map(|(subject, (state, _))| (subject.clone(), state.reason.clone())).collect()
+    }
+
+    /// Returns whether a workflow has been unsettled without progress since `time`, or longer.
+    pub fn has_waited_since(&self, time: Instant) -> bool {
+        self.0.values().any(|(_, since)| *since <= time)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_run_without_progress_stalls() {
+        let state = |subject: &str, version: Option<i64>| {
+            (subject.to_owned(), Unsettled { reason: "why".into(), run: version.map(|it| ("run".into(), it)) })
+        };
+        let pass = |busy| [state("busy", Some(busy)), state("deleted", None), state("stuck", Some(1))];
+        let (mut stalls, began) = (Stalls::default(), Instant::now());
+        assert_eq!(stalls.update(&pass(1), began), []);
+        assert_eq!(stalls.update(&pass(2), began + STALL_TIME), [("stuck".into(), "why".into())]);
+        assert!(stalls.has_waited_since(began));
+        assert_eq!(stalls.update(&pass(3)[..2], began + 2 * STALL_TIME), []);
+        assert!(!stalls.has_waited_since(began));
+    }
+}

@@ -1,0 +1,336 @@
+//! Copies the runs of one workflow id.
+//!
+//! # Contract
+//! The runs that an event names are marked dirty before the event is imported, because it is never read again. A run
+//! that cannot move does not keep the others from being copied.
+
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::entity::{EntityId, ImportProgress, Rejection};
+use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::{EntityKind, Message};
+use bytes::Bytes;
+
+use super::copier::Copied;
+use super::session::Session;
+use super::stalls::Unsettled;
+use super::writers::Timing;
+use super::{Error, Result};
+use crate::source::{self, Relative, Run, Source};
+
+/// The most runs that one copy takes from Temporal's listing, after a dirty marker has dropped some.
+const LISTED_RUNS_MAX: usize = 1_000;
+const NAMED_SCHEDULES_MAX: usize = 10_000;
+
+/// The copying of one workflow id.
+pub(super) struct Workflow<'a> {
+    pub session: &'a Session<'a>,
+    pub source: Source,
+    pub entity: &'a EntityId,
+    /// As in [`Session::copy`].
+    pub marker_counter: u64,
+    /// The runs that are being copied. They need no dirty marker when one of them names another.
+    pub run_ids: Vec<String>,
+}
+
+/// Whether an import changes which run is the copy's current one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CurrentRun {
+    Unchanged,
+    Replaced,
+}
+
+impl Workflow<'_> {
+    /// Copies the current run and those in `run_ids`. `seen` is what the copy has of the first of those.
+    pub async fn copy(mut self, seen: Option<ImportProgress>) -> Result<Copied> {
+        let (session, entity, mut copied) = (self.session, self.entity, Copied::default());
+        // In a first copy there is no current run, so `seen` is complete, which saves two reads.
+        let (inspected_id, local) = match seen.filter(|seen| seen.current_run_id.is_empty()) {
+            Some(seen) => (self.run_ids.first().cloned().unwrap_or_default(), seen),
+            None => session.inspect(entity, "").await.map(|local| (local.current_run_id.clone(), local))?,
+        };
+        if self.marker_counter == 0 && local.dirty_marker.is_some() {
+            return Ok(Copied::unsettled("it has a dirty marker"));
+        }
+        if local.dirty_marker.as_ref().is_some_and(|marker| marker.has_dropped_runs) && !self.add_listed_runs().await? {
+            copied = Copied::unsettled("it has many runs left to copy");
+        }
+        let current = copied.unless_refused("", self.read_current(&local).await)?.flatten();
+        let current_id = current.as_ref().map(|run| run.run_id.clone()).unwrap_or_default();
+        self.run_ids = earlier_runs(&local.current_run_id, std::mem::take(&mut self.run_ids), &current_id);
+        let earlier = self.run_ids.clone();
+        self.run_ids.push(current_id.clone());
+        for run_id in earlier {
+            copied.add(&run_id, self.copy_earlier(&run_id, current.as_ref()).await)?;
+        }
+        if let Some(run) = current {
+            let change = if local.current_run_id == current_id { CurrentRun::Unchanged } else { CurrentRun::Replaced };
+            let known = if inspected_id == current_id { local } else { session.inspect(entity, &current_id).await? };
+            copied.has_evicted = self.source.evicts_runs() && run.is_open() && !is_copied(&known, &run);
+            copied.add(&current_id, self.copy_run(run, &known, change).await)?;
+        }
+        Ok(copied)
+    }
+
+    /// Adds the closed runs that Temporal lists and the copy lacks to `run_ids`. Returns whether those are all.
+    async fn add_listed_runs(&mut self) -> Result<bool> {
+        let (mut token, most) = (Bytes::new(), self.run_ids.len() + LISTED_RUNS_MAX);
+        loop {
+            let page = self.source.list_runs_of(self.entity.business_id(), token).await?;
+            for run in page.items {
+                let is_wanted = run.close_time.is_none_or(|time| nanos(&time) >= self.session.closed_since());
+                if is_wanted
+                    && !self.run_ids.contains(&run.run_id)
+                    && !self.session.inspect(self.entity, &run.run_id).await?.exists
+                {
+                    self.run_ids.push(run.run_id);
+                }
+            }
+            if page.next.is_empty() || self.run_ids.len() >= most {
+                return Ok(page.next.is_empty());
+            }
+            token = page.next;
+        }
+    }
+
+    /// Reads Temporal's current run. `local` describes the copy's.
+    async fn read_current(&self, local: &ImportProgress) -> Result<Option<Run>> {
+        let workflow_id = self.entity.business_id();
+        // The description is enough to tell that nothing has changed.
+        if self.source.evicts_runs()
+            && local.is_current_open
+            && let Some(run) = self.source.public().read_unchecked(workflow_id, "").await?
+            && run.run_id == local.current_run_id
+            && is_copied(local, &run)
+        {
+            return Ok(Some(run));
+        }
+        Ok(self.source.read_unchecked(workflow_id, "").await?)
+    }
+
+    async fn copy_earlier(&self, run_id: &str, current: Option<&Run>) -> Result<Copied> {
+        let known = self.session.inspect(self.entity, run_id).await?;
+        match self.source.read_earlier(self.entity.business_id(), run_id, current).await? {
+            None if known.next_event_id > 1 => {
+                self.session.ctx.router.remove_copy(self.entity, run_id, self.marker_counter).await?;
+                Ok(Copied::default())
+            }
+            None => Ok(Copied::default()),
+            Some(run) if run.is_open() => {
+                let unsettled = Some(unsettled(&run, format!("its run {run_id} is open, but not its current run")));
+                Ok(Copied { unsettled, ..Copied::default() })
+            }
+            Some(run) => self.copy_run(run, &known, CurrentRun::Unchanged).await,
+        }
+    }
+
+    /// Imports the events and the state that the copy of a run lacks. `known` describes that copy.
+    async fn copy_run(&self, run: Run, known: &ImportProgress, current: CurrentRun) -> Result<Copied> {
+        self.source.check_run(&run)?;
+        let (mut reason, mut history_bytes) = (self.source.unsettled(&run).await?, 0);
+        let is_recent = run.close_time.is_none_or(|time| nanos(&time) >= self.session.listed_before());
+        if is_recent {
+            self.session.names.add_queue(&run.task_queue);
+        }
+        if !run.is_open() && reason.is_none() && (self.marker_counter != 0 || is_recent) {
+            self.mark_parent_and_children_dirty(&run).await?;
+        }
+        // Without a dirty marker, a crash after the import would forget that the run is unsettled.
+        let (is_recorded, mut is_waiting) = (self.marker_counter != 0 || reason.is_none(), known.is_unsettled);
+        if is_recorded && (!is_copied(known, &run) || current == CurrentRun::Replaced) {
+            if !known.exists {
+                self.mark_missing_family_dirty(&run, is_recent).await?;
+            }
+            history_bytes = u64::try_from(run.history_bytes).unwrap_or(0);
+            match Box::pin(self.import(&run, known.next_event_id)).await? {
+                Ok(progress) => is_waiting = progress.is_unsettled,
+                Err(rejection) => reason = Copied::rejected(&run.subject(), rejection)?.unsettled.map(|it| it.reason),
+            }
+        }
+        let reason = reason.or(is_waiting.then(|| "it waits for Temporal to deliver a message".into()));
+        Ok(Copied { unsettled: reason.map(|reason| unsettled(&run, reason)), history_bytes, ..Copied::default() })
+    }
+
+    /// Imports a run's events from `first` on, and its state. The inner error is the shard's.
+    async fn import(&self, run: &Run, first: i64) -> Result<std::result::Result<ImportProgress, Rejection>> {
+        let session = self.session;
+        let _memory = session.memory_for(run).await;
+        let mut import = session.ctx.router.begin_import(self.entity, &run.run_id, self.marker_counter);
+        let (mut history, mut is_reapplied) = (self.source.history(run, first), false);
+        while let Some(batches) = history.next().await? {
+            let mut relatives = Vec::new();
+            for event in batches.iter().flat_map(|batch| &batch.events) {
+                self.examine(event, &mut is_reapplied, &mut relatives);
+            }
+            self.mark_relatives_dirty(relatives).await?;
+            for batch in batches {
+                session.progress.lock().counts.bytes_copied += batch.encoded_len() as u64;
+                if let Err(rejection) = import.push(batch).await {
+                    return Ok(Err(rejection));
+                }
+            }
+        }
+        let mut relatives = Vec::new();
+        for event in &run.state.buffered_events {
+            self.examine(event, &mut false, &mut relatives);
+        }
+        self.mark_relatives_dirty(relatives).await?;
+        session.add_unconfirmed_heartbeats(run);
+        Ok(import.finish(run.state.clone()).await)
+    }
+
+    /// Marks the parent and the children of a closed run dirty, unless their copies are closed too. Temporal changes
+    /// them without changing this run again.
+    async fn mark_parent_and_children_dirty(&self, run: &Run) -> Result<()> {
+        let session = self.session;
+        // Until a cutover, the copy of a schedule has no results.
+        if let Some(id) = run.schedule_id.as_ref().filter(|_| session.migration().phase().is_cutting_over()) {
+            session.mark_dirty(&session.entity(EntityKind::Schedule, id), Vec::new()).await?;
+        }
+        let mut affected = Vec::new();
+        for relative in run.relatives() {
+            let known = self.inspect(&relative).await?;
+            affected.extend(affected_run(relative, &known));
+        }
+        session.mark_runs_dirty(affected).await
+    }
+
+    /// Marks the relatives and the schedule of a new copy dirty, because Temporal's listings may lack them.
+    async fn mark_missing_family_dirty(&self, run: &Run, is_recent: bool) -> Result<()> {
+        let (session, mut missing) = (self.session, Vec::new());
+        for relative in run.family() {
+            if !self.inspect(&relative).await?.is_current_open {
+                missing.push(Relative { run_id: String::new(), ..relative });
+            }
+        }
+        session.mark_runs_dirty(missing).await?;
+        // A recent run also means that the schedule has changed.
+        if let Some(id) =
+            run.schedule_id.as_ref().filter(|id| is_recent || !session.named_schedules.lock().contains(*id))
+        {
+            session.mark_dirty(&session.entity(EntityKind::Schedule, id), Vec::new()).await?;
+            let mut named = session.named_schedules.lock();
+            if named.len() < NAMED_SCHEDULES_MAX {
+                named.insert(id.clone());
+            }
+        }
+        Ok(())
+    }
+
+    async fn inspect(&self, relative: &Relative) -> Result<ImportProgress> {
+        self.session.inspect(&self.session.entity(EntityKind::Workflow, &relative.workflow_id), &relative.run_id).await
+    }
+
+    /// Records which client caused a new event, and adds the runs that it names to `relatives`. `is_reapplied` tracks
+    /// whether the events are those that a reset has repeated.
+    fn examine(&self, event: &HistoryEvent, is_reapplied: &mut bool, relatives: &mut Vec<Relative>) {
+        let session = self.session;
+        if !*is_reapplied {
+            session.add_unconfirmed_write(self.entity.business_id(), event, Timing::BeforeCutover);
+        }
+        *is_reapplied =
+            source::is_reset(event) || (*is_reapplied && event.event_type() != EventType::WorkflowTaskScheduled);
+        if event
+            .event_time
+            .as_ref()
+            .is_none_or(|time| nanos(time) >= session.listed_before().max(session.closed_since()))
+        {
+            relatives.extend(source::relatives(&session.id, event));
+            let own = |run_id: &str| Relative { workflow_id: self.entity.business_id().into(), run_id: run_id.into() };
+            relatives.extend(source::linked_run_id(event).map(own));
+        }
+    }
+
+    async fn mark_relatives_dirty(&self, mut relatives: Vec<Relative>) -> Result<()> {
+        let own_id = self.entity.business_id();
+        relatives.retain(|it| it.workflow_id != own_id || !(it.run_id.is_empty() || self.run_ids.contains(&it.run_id)));
+        self.session.mark_runs_dirty(relatives).await
+    }
+}
+
+impl Copied {
+    /// Adds the outcome for one run. Only an error that is not about that run fails the whole copy.
+    fn add(&mut self, run_id: &str, outcome: Result<Self>) -> Result<()> {
+        let Some(of_run) = self.unless_refused(run_id, outcome)? else { return Ok(()) };
+        self.history_bytes = self.history_bytes.max(of_run.history_bytes);
+        if let Some(unsettled) = of_run.unsettled {
+            self.unsettled.get_or_insert(unsettled);
+        } else {
+            self.finished_run_ids.insert(run_id.to_owned());
+        }
+        Ok(())
+    }
+
+    fn unless_refused<T>(&mut self, run_id: &str, outcome: Result<T>) -> Result<Option<T>> {
+        match outcome {
+            Err(refusal @ Error::Refused { .. }) => {
+                self.refusals.push((run_id.to_owned(), refusal));
+                Ok(None)
+            }
+            outcome => outcome.map(Some),
+        }
+    }
+}
+
+/// Returns the runs to copy before Temporal's current one. The copy's current run comes first, because it must close
+/// before the next one can open.
+fn earlier_runs(local_current: &str, mut named: Vec<String>, current: &str) -> Vec<String> {
+    named.retain(|id| id != local_current);
+    named.insert(0, local_current.to_owned());
+    named.retain(|id| !id.is_empty() && id != current);
+    named
+}
+
+/// Returns which run of a relative the close of another may have changed. `known` describes the copy of the named run.
+///
+/// That is the relative's current run, which may continue the named one. A closed copy is never named again: it would
+/// name the first run in turn, without end.
+fn affected_run(relative: Relative, known: &ImportProgress) -> Option<Relative> {
+    let may_be_open = known.is_current_open || (known.current_run_id.is_empty() && !known.exists);
+    may_be_open.then(|| Relative { run_id: if known.exists { String::new() } else { relative.run_id }, ..relative })
+}
+
+/// An import that was interrupted between two chunks leaves the copy unsettled, whatever its version.
+fn is_copied(known: &ImportProgress, run: &Run) -> bool {
+    known.exists
+        && !known.is_unsettled
+        && (known.transitions, known.next_event_id) == (run.transitions, run.next_event_id)
+}
+
+fn unsettled(run: &Run, reason: String) -> Unsettled {
+    Unsettled { reason, run: Some((run.run_id.clone(), run.version())) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_close_never_names_a_closed_copy_again() {
+        let affected = |exists, is_current_open, current: &str| {
+            let known =
+                ImportProgress { exists, is_current_open, current_run_id: current.into(), ..Default::default() };
+            affected_run(Relative { workflow_id: "child".into(), run_id: "first".into() }, &known).map(|it| it.run_id)
+        };
+        assert_eq!(affected(true, true, "later").unwrap(), "");
+        assert_eq!(affected(false, false, "").unwrap(), "first");
+        assert_eq!([affected(true, false, "first"), affected(false, false, "later")], [None, None]);
+    }
+
+    #[test]
+    fn the_run_that_must_close_is_copied_first() {
+        let named = || ["a", "b", "c"].map(String::from).to_vec();
+        assert_eq!(earlier_runs("b", named(), "c"), ["b", "a"]);
+        assert_eq!(earlier_runs("", named(), "a"), ["b", "c"]);
+    }
+
+    #[test]
+    fn a_refusal_affects_only_its_own_run() {
+        let mut copied = Copied::default();
+        copied.add("a", Err(Error::Refused { subject: String::new(), message: String::new() })).unwrap();
+        copied.add("b", Ok(Copied::default())).unwrap();
+        copied.add("c", Ok(Copied::unsettled("busy"))).unwrap();
+        assert_eq!(copied.remaining(["b", "c"].map(String::from).to_vec()), ["c", "a"]);
+        assert!(copied.add("d", Err(Error::Transient(String::new()))).is_err());
+    }
+}

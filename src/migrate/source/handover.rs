@@ -1,0 +1,194 @@
+//! The record of a handover in Temporal, and the lock that keeps Temporal from running the namespace afterwards.
+//!
+//! # Contract
+//! The record is an entry in the namespace's data. A cutover writes it before it pauses anything, and checks it again
+//! before it commits, so a second cluster cannot take the same namespace unnoticed.
+//!
+//! The lock deprecates the namespace, which stops new workflows, and limits its activity queues to no tasks. Each of
+//! those changes records the former value, so a later reader sees the namespace as its owner left it.
+
+use std::collections::BTreeMap;
+
+use bristlecone_proto::record::SourceFinding;
+use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, TaskQueueType};
+use bristlecone_proto::temporal::api::namespace::v1::{NamespaceInfo, UpdateNamespaceInfo};
+use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimit, TaskQueueConfig};
+use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
+use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateNamespaceRequest, UpdateTaskQueueConfigRequest};
+
+use super::metadata::unless_invalid;
+use super::{Result, Source, blocker};
+use crate::temporal::IDENTITY;
+
+/// The key of the record in a namespace's data, and the beginning of the other keys that a handover writes.
+pub const HANDOVER_KEY: &str = "bristlecone.handover";
+/// This key says that the lock has deprecated the namespace. Temporal cannot undo that.
+const DEPRECATED_KEY: &str = "bristlecone.handover.deprecated";
+const BEGUN: &str = "moving to cluster ";
+const COMMITTED: &str = "moved to cluster ";
+/// The reason of a locked queue's rate limit is this, followed by the former rate if it had one.
+const LOCKED: &str = "Locked after a move to Bristlecone. The former rate was ";
+
+/// The record, with the id of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Handover {
+    None,
+    /// A cutover has begun. It may have committed.
+    Begun(String),
+    Committed(String),
+}
+
+impl Handover {
+    /// Removes the traces of a handover from a namespace. Returns the record, and whether the lock had deprecated it.
+    pub(super) fn take(info: &mut NamespaceInfo) -> (Self, bool) {
+        let is_locked = info.data.remove(DEPRECATED_KEY).is_some() && info.state() == NamespaceState::Deprecated;
+        if is_locked {
+            info.set_state(NamespaceState::Registered);
+        }
+        let text = info.data.remove(HANDOVER_KEY).unwrap_or_default();
+        let handover = match text.strip_prefix(BEGUN) {
+            Some(cluster_id) => Self::Begun(cluster_id.to_owned()),
+            None if text.is_empty() => Self::None,
+            None => Self::Committed(text.trim_start_matches(COMMITTED).to_owned()),
+        };
+        (handover, is_locked)
+    }
+
+    /// Returns whether the cluster with this id may move the namespace.
+    fn allows(&self, cluster_id: &str) -> bool {
+        match self {
+            Self::None => true,
+            Self::Begun(id) => id == cluster_id,
+            Self::Committed(_) => false,
+        }
+    }
+
+    /// Temporal cannot remove a key, so an empty text stands for no record.
+    fn text(&self) -> String {
+        match self {
+            Self::None => String::new(),
+            Self::Begun(cluster_id) => format!("{BEGUN}{cluster_id}"),
+            Self::Committed(cluster_id) => format!("{COMMITTED}{cluster_id}"),
+        }
+    }
+}
+
+impl Source {
+    /// Returns the record, as of [`Source::open`] or [`Source::refresh`].
+    pub(crate) fn handover(&self) -> &Handover {
+        &self.settings.handover
+    }
+
+    /// Returns whether an earlier cutover has deprecated the namespace.
+    pub(crate) fn is_locked(&self) -> bool {
+        self.settings.is_locked
+    }
+
+    /// Returns a blocker if the record does not let the cluster with this id move the namespace.
+    pub(crate) fn check_handover(&self, cluster_id: &str) -> Option<SourceFinding> {
+        let problem =
+            format!("Temporal has recorded it as \"{}\", so its workflows may run there", self.handover().text());
+        let remedy = "stop them in that cluster, and then pass --take-over to `bristlecone migrate start`";
+        (!self.handover().allows(cluster_id))
+            .then(|| blocker("handed-over", format_args!("namespace {}", self.name()), problem, remedy))
+    }
+
+    /// Replaces the record.
+    pub(crate) async fn record_handover(&self, handover: &Handover) -> Result<()> {
+        self.update_namespace(HANDOVER_KEY, handover.text(), NamespaceState::Unspecified).await
+    }
+
+    /// Makes Temporal reject new workflows.
+    pub(crate) async fn lock_namespace(&self) -> Result<()> {
+        if self.namespace().state() == NamespaceState::Deprecated {
+            return Ok(());
+        }
+        self.update_namespace(DEPRECATED_KEY, "true".into(), NamespaceState::Deprecated).await
+    }
+
+    /// Makes Temporal dispatch no activity task of a queue. Idempotent.
+    pub(crate) async fn lock_queue(&self, name: &str) -> Result<()> {
+        let described = unless_invalid(self.describe_queue(name, TaskQueueType::Activity).await.map(Some))?;
+        let Some(mut config) = described.map(|it| it.config.unwrap_or_default()) else { return Ok(()) };
+        if undo_lock(&mut config) {
+            return Ok(());
+        }
+        self.limit_queue(name, lock_of(&config)).await
+    }
+
+    /// Restores the former rate limit of a queue, if it is locked.
+    pub(crate) async fn unlock_queue(&self, name: &str) -> Result<()> {
+        let mut config = self.describe_queue(name, TaskQueueType::Activity).await?.config.unwrap_or_default();
+        if !undo_lock(&mut config) {
+            return Ok(());
+        }
+        let rate_limit = config.queue_rate_limit.and_then(|limit| limit.rate_limit);
+        self.limit_queue(name, RateLimitUpdate { rate_limit, reason: String::new() }).await
+    }
+
+    async fn limit_queue(&self, name: &str, update: RateLimitUpdate) -> Result<()> {
+        let request = UpdateTaskQueueConfigRequest {
+            namespace: self.name(),
+            identity: IDENTITY.into(),
+            task_queue: name.into(),
+            task_queue_type: TaskQueueType::Activity.into(),
+            update_queue_rate_limit: Some(update),
+            ..UpdateTaskQueueConfigRequest::default()
+        };
+        Ok(self.client.workflow("UpdateTaskQueueConfig", &request).await?)
+    }
+
+    async fn update_namespace(&self, key: &str, value: String, state: NamespaceState) -> Result<()> {
+        let data = BTreeMap::from([(key.to_owned(), value)]);
+        let update_info = Some(UpdateNamespaceInfo { data, state: state.into(), ..UpdateNamespaceInfo::default() });
+        let request = UpdateNamespaceRequest { namespace: self.name(), update_info, ..Default::default() };
+        Ok(self.client.workflow("UpdateNamespace", &request).await?)
+    }
+}
+
+/// Gives a locked queue's configuration its former rate limit. Returns whether it was locked.
+pub(super) fn undo_lock(config: &mut TaskQueueConfig) -> bool {
+    let Some(limit) = &mut config.queue_rate_limit else { return false };
+    let Some(metadata) = limit.metadata.take_if(|metadata| metadata.reason.starts_with(LOCKED)) else { return false };
+    let former = metadata.reason.trim_start_matches(LOCKED).parse().ok();
+    limit.rate_limit = former.map(|requests_per_second| RateLimit { requests_per_second });
+    true
+}
+
+fn lock_of(config: &TaskQueueConfig) -> RateLimitUpdate {
+    let former = config.queue_rate_limit.as_ref().and_then(|limit| limit.rate_limit);
+    let former = former.map_or_else(|| "unlimited".into(), |limit| limit.requests_per_second.to_string());
+    RateLimitUpdate { rate_limit: Some(RateLimit::default()), reason: format!("{LOCKED}{former}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::temporal::api::taskqueue::v1::{ConfigMetadata, RateLimitConfig};
+
+    use super::*;
+
+    #[test]
+    fn only_the_cluster_that_began_a_handover_may_continue_it() {
+        let records = [Handover::None, Handover::Begun("a".into()), Handover::Committed("a".into())];
+        for (record, allowed) in records.into_iter().zip([[true, true], [true, false], [false, false]]) {
+            let mut info = NamespaceInfo { data: [(HANDOVER_KEY.into(), record.text())].into(), ..Default::default() };
+            assert_eq!(["a", "b"].map(|cluster_id| record.allows(cluster_id)), allowed);
+            assert_eq!((Handover::take(&mut info).0, info.data.len()), (record, 0));
+        }
+    }
+
+    #[test]
+    fn a_locked_queue_is_read_with_its_former_rate() {
+        let config = |rate_limit, metadata| TaskQueueConfig {
+            queue_rate_limit: Some(RateLimitConfig { rate_limit, metadata }),
+            ..TaskQueueConfig::default()
+        };
+        for former in [None, Some(0.0), Some(7.5)] {
+            let mut before = config(former.map(|requests_per_second| RateLimit { requests_per_second }), None);
+            let RateLimitUpdate { rate_limit, reason } = lock_of(&before);
+            let mut locked = config(rate_limit, Some(ConfigMetadata { reason, ..ConfigMetadata::default() }));
+            assert!(undo_lock(&mut locked) && !undo_lock(&mut before));
+            assert_eq!(locked, before);
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The names of task queues and Nexus endpoints that reading a namespace has come across.
+//!
+//! # Contract
+//! Temporal cannot list task queues, and describing one loads it and stores its rows. So a queue is described only
+//! while it is in use: it has pollers, or a recent run, a schedule or a deployment has named it since the last time.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+/// The most task queues that are described in one sweep. Each costs three calls.
+pub(super) const TASK_QUEUES_MAX: usize = 10_000;
+/// The most endpoints that are remembered. The migration's record has them all.
+const ENDPOINTS_MAX: usize = 100;
+
+/// Clones share the names.
+#[derive(Debug, Clone, Default)]
+pub struct Names(Arc<Mutex<Sets>>);
+
+#[derive(Debug, Default)]
+struct Sets {
+    due_queues: BTreeSet<String>,
+    described_queues: BTreeSet<String>,
+    has_dropped_queues: bool,
+    endpoints: BTreeSet<String>,
+}
+
+impl Names {
+    /// Records that a task queue is in use.
+    pub(crate) fn add_queue(&self, name: &str) {
+        let mut sets = self.0.lock();
+        if name.is_empty() || sets.due_queues.contains(name) {
+            return;
+        }
+        if sets.due_queues.len() < TASK_QUEUES_MAX {
+            sets.due_queues.insert(name.to_owned());
+        } else {
+            sets.has_dropped_queues = true;
+        }
+    }
+
+    /// Records that a history has called a Nexus endpoint.
+    pub(crate) fn add_endpoint(&self, name: &str) {
+        let mut sets = self.0.lock();
+        if sets.endpoints.len() < ENDPOINTS_MAX && name != bristlecone_machine::nexus::system::ENDPOINT {
+            sets.endpoints.insert(name.to_owned());
+        }
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.0.lock().endpoints.iter().cloned().collect()
+    }
+
+    /// Returns the task queues that the latest sweep has found in use, or that have been named since.
+    pub(crate) fn recent_queues(&self) -> BTreeSet<String> {
+        let sets = self.0.lock();
+        &sets.due_queues | &sets.described_queues
+    }
+
+    pub(super) fn due_queues(&self) -> BTreeSet<String> {
+        self.0.lock().due_queues.clone()
+    }
+
+    pub(super) fn set_described(&self, queues: BTreeSet<String>) {
+        let mut sets = self.0.lock();
+        sets.due_queues.retain(|name| !queues.contains(name));
+        sets.described_queues = queues;
+    }
+
+    pub(super) fn has_dropped_queues(&self) -> bool {
+        self.0.lock().has_dropped_queues
+    }
+}

@@ -1,0 +1,84 @@
+//! The differences between Temporal's releases.
+//!
+//! # Contract
+//! This is the only module that compares versions, and only to choose calls. An upgraded server also holds runs that an
+//! older one wrote, so a fallback for a stored field depends on that field's absence.
+
+use std::ops::RangeInclusive;
+
+/// The minor versions on which the migration drill has passed.
+const TESTED: RangeInclusive<u32> = 22..=32;
+
+/// A release of Temporal: the minor part of a version `1.MINOR.PATCH`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Release(u32);
+
+/// Something that older releases lack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ability {
+    /// `GetWorkflowExecutionRawHistory`. Older releases have only its V2.
+    RawHistory,
+    /// Every visibility store accepts queries.
+    QueriesInEveryStore,
+    /// A run can be reset while it has children, and no close policy applies to them.
+    ResetWithChildren,
+    /// Reading a run's stored state does not evict it from the cache, with its pending queries and updates.
+    ReadWithoutEviction,
+    /// Task queues have rate limits and weights.
+    QueueConfig,
+    /// `CloseTime IS NULL` selects the open runs. In older SQL stores it selects nothing.
+    NullCloseTime,
+    /// All calls that an export makes.
+    Import,
+}
+
+impl Release {
+    /// Parses a version. One of another form counts as newer than all that are known.
+    pub fn of(version: &str) -> Self {
+        let minor = version.strip_prefix("1.").and_then(|rest| rest.split('.').next()?.parse().ok());
+        Self(minor.unwrap_or(u32::MAX))
+    }
+
+    pub fn has(self, ability: Ability) -> bool {
+        let first = match ability {
+            Ability::RawHistory | Ability::QueriesInEveryStore => 24,
+            Ability::ResetWithChildren => 27,
+            Ability::ReadWithoutEviction | Ability::QueueConfig => 29,
+            Ability::NullCloseTime => 30,
+            Ability::Import => 31,
+        };
+        self.0 >= first
+    }
+
+    /// Returns why a namespace cannot move from this release, and the remedy.
+    pub fn refusal(self) -> Option<(String, String)> {
+        let (oldest, newest) = (TESTED.start(), TESTED.end());
+        let remedy =
+            if self.0 < *oldest { format!("upgrade Temporal to 1.{oldest}") } else { "upgrade Bristlecone".into() };
+        (!TESTED.contains(&self.0)).then(|| (format!("only releases 1.{oldest} to 1.{newest} can be moved"), remedy))
+    }
+
+    /// Returns the conditions with which a query selects the open runs, and the closed ones.
+    pub fn open_and_closed(self) -> (&'static str, &'static str) {
+        if self.has(Ability::NullCloseTime) {
+            ("CloseTime IS NULL", "CloseTime IS NOT NULL")
+        } else {
+            ("ExecutionStatus = 'Running'", "ExecutionStatus != 'Running'")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_tested_release_is_accepted() {
+        let remedy = |version| Release::of(version).refusal().map(|(_, remedy)| remedy);
+        assert_eq!(["1.22.0", "1.32.1-rc.2"].map(remedy), [None, None]);
+        assert_eq!(remedy("1.3.0").unwrap(), "upgrade Temporal to 1.22");
+        for version in ["1.310.0", "2.22.0", ""] {
+            assert_eq!(remedy(version).unwrap(), "upgrade Bristlecone");
+        }
+    }
+}
