@@ -101,7 +101,7 @@ def run_column(scene, column, condition, phase=None):
     checks = [Check(scene, way, column) for way in selected if TABLE[way][column] not in MARKS]
     # The one difference from the column that this phase shares: the cutover has paused the schedules.
     for check in checks:
-        if phase == "PHASE_PREPARING" and check.way.startswith(("UpdateSchedule", "PatchSchedule")):
+        if phase == "PHASE_PREPARING" and check.way == "UpdateSchedule":
             check.expected = "wait"
     failures = {}
 

@@ -84,7 +84,8 @@ pub(super) fn intercept(frontend: &Frontend, rpc: &Rpc, call: &Call, request: &[
     };
     // The console must be able to show the migration while Temporal is down.
     let stays = call.unconfirmed_key.is_some() || (call.is_console() && rpc.name == "DescribeNamespace");
-    (!stays && route(&namespace.record, layout.kind(request)?, rpc, call) != Route::Here).then(|| Arc::clone(namespace))
+    (!stays && route(&namespace.record, layout.kind(request)?, rpc.may_wait(), call) != Route::Here)
+        .then(|| Arc::clone(namespace))
 }
 
 /// Returns the encoded response of whichever side owns the namespace.
@@ -251,11 +252,16 @@ impl Passage {
     }
 
     fn route(&self, namespace: &record::Namespace) -> Route {
-        route(namespace, self.kind, self.rpc, &self.call)
+        // A cutover keeps a schedule's missed times and its jitter in the notes.
+        let has_paused_schedules = namespace.migration.as_ref().is_some_and(|it| it.has_paused_schedules);
+        if has_paused_schedules && requests::replaces_notes(self.rpc.name, &self.request) {
+            return Route::Queue;
+        }
+        route(namespace, self.kind, self.rpc.may_wait(), &self.call)
     }
 }
 
-fn route(namespace: &record::Namespace, kind: WhileMoving, rpc: &Rpc, call: &Call) -> Route {
+fn route(namespace: &record::Namespace, kind: WhileMoving, may_wait: bool, call: &Call) -> Route {
     let (phase, name) = (namespace.migration_phase(), &namespace.name);
     let is_paused = match kind {
         // It could see a write whose dirty marker the seal has refused.
@@ -268,10 +274,6 @@ fn route(namespace: &record::Namespace, kind: WhileMoving, rpc: &Rpc, call: &Cal
     };
     match &namespace.migration {
         _ if is_paused => Route::Queue,
-        // It would replace the notes in which a cutover keeps the schedule's missed times and its jitter.
-        Some(migration) if migration.has_paused_schedules && matches!(rpc.name, "UpdateSchedule" | "PatchSchedule") => {
-            Route::Queue
-        }
         _ if phase == Phase::Restoring && kind.is_write() => {
             // The CLI would retry `UNAVAILABLE` without showing the message.
             let code = if call.is_cli() { code::FAILED_PRECONDITION } else { code::UNAVAILABLE };
@@ -286,7 +288,7 @@ fn route(namespace: &record::Namespace, kind: WhileMoving, rpc: &Rpc, call: &Cal
              Nexus operations cannot move with it; start this one after the cutover"
         ))),
         _ if namespace.is_forwarded() || (kind == WhileMoving::Page && phase == Phase::Watching) => Route::Temporal,
-        Some(migration) if phase.is_remote() && (kind != WhileMoving::Read || rpc.may_wait()) => {
+        Some(migration) if phase.is_remote() && (kind != WhileMoving::Read || may_wait) => {
             let (address, remote) = (migration.address(), &migration.remote_namespace);
             Route::Refuse(failed_precondition(format!(
                 "namespace {name} has moved to Temporal at {address}, where its name is {remote}; connect there"

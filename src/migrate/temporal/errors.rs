@@ -22,11 +22,6 @@ pub fn is_not_temporal(status: &Status) -> bool {
     status.message() == NOT_TEMPORAL
 }
 
-/// Returns whether the server has responded in another protocol, such as HTTP/1 or TLS.
-pub(super) fn is_not_http2(error: &dyn std::error::Error) -> bool {
-    error.to_string().contains("frame with invalid size")
-}
-
 /// Returns whether Temporal has rejected the caller's credentials, as opposed to denying an operation to everyone.
 pub fn is_unauthorized(status: &Status) -> bool {
     status.code() == Code::Unauthenticated

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -41,6 +42,7 @@ struct Connection {
     connector: Connector,
     for_short_calls: Mutex<Pool<Channel>>,
     for_waits: Mutex<Pool<Channel>>,
+    has_responded: AtomicBool,
 }
 
 /// One HTTP/2 connection.
@@ -57,7 +59,13 @@ impl Dialer for SystemDialer {
         let connector = connector(endpoint).map_err(invalid)?;
         connector.channel(&endpoint.address, None).map_err(invalid)?;
         let (for_short_calls, for_waits) = (Mutex::new(Pool::new()), Mutex::new(Pool::new()));
-        Ok(Arc::new(Connection { address: endpoint.address.clone(), connector, for_short_calls, for_waits }))
+        Ok(Arc::new(Connection {
+            address: endpoint.address.clone(),
+            connector,
+            for_short_calls,
+            for_waits,
+            has_responded: false.into(),
+        }))
     }
 }
 
@@ -84,6 +92,7 @@ impl Temporal for Connection {
                 Err(status) if status.source().is_some() => Err(self.broken(&status)),
                 outcome => {
                     *channel.heard.lock() = Instant::now();
+                    self.has_responded.store(true, Ordering::Relaxed);
                     outcome
                 }
             }
@@ -123,7 +132,9 @@ impl Connection {
         while let Some(cause) = error.source() {
             error = cause;
         }
-        Status::unavailable(unreachable(&self.address, error))
+        let is_known = self.has_responded.load(Ordering::Relaxed);
+        let hint = if is_known { "" } else { "; check that this is its gRPC port, and --temporal-tls" };
+        Status::unavailable(unreachable(&self.address, error) + hint)
     }
 }
 
@@ -169,7 +180,5 @@ fn connector(endpoint: &TemporalEndpoint) -> anyhow::Result<Connector> {
 }
 
 fn unreachable(address: &str, error: &dyn Error) -> String {
-    let hint =
-        if super::errors::is_not_http2(error) { "; check that this is its gRPC port, and --temporal-tls" } else { "" };
-    format!("cannot reach Temporal at {address}: {error}{hint}")
+    format!("cannot reach Temporal at {address}: {error}")
 }

@@ -112,7 +112,13 @@ pub(super) async fn with_stale_leader(seed: u64) -> anyhow::Result<()> {
     drop(timeout(WAIT_TIMEOUT / 3, reach(&cluster, Phase::Watching, 0)).await);
     let has_moved = phase_at(&meta_leader) >= Phase::Watching;
     let is_acknowledged = cluster.api(&stale).signal_workflow_execution(timed(signal("late"))).await.is_ok();
-    ensure!(!(has_moved && is_acknowledged), "violated: migration: Temporal took a signal after the cutover");
+    if has_moved && is_acknowledged {
+        // The node may have caught up through a snapshot, and served the signal here.
+        ensure!(phase_at(&stale) >= Phase::Watching, "violated: migration: Temporal took a signal after the cutover");
+        let application = Application::new(&cluster);
+        application.acknowledged.lock().push((RECEIVER.into(), Effect::Signal("late".into())));
+        application.check().await?;
+    }
     Ok(())
 }
 

@@ -34,6 +34,13 @@ pub fn check(method: &str, request: &Bytes, encoded_id: &str) -> Result<()> {
     }
 }
 
+/// Returns whether a call replaces the notes of a schedule.
+pub fn replaces_notes(method: &str, request: &Bytes) -> bool {
+    let patch = || api::PatchScheduleRequest::decode(request.clone()).ok()?.patch;
+    method == "UpdateSchedule"
+        || (method == "PatchSchedule" && patch().is_some_and(|it| !(it.pause.is_empty() && it.unpause.is_empty())))
+}
+
 /// Makes an update return once it is accepted, after which its SDK polls that run for the outcome. If its wait were
 /// interrupted instead, the SDK would send it again, perhaps to the next run.
 pub fn until_accepted(request: &[u8]) -> Bytes {
