@@ -65,7 +65,7 @@ pub enum StartMode {
 pub struct Node {
     /// Addresses to use on the next start.
     pub location: Location,
-    /// The value of `--http-port`, which another [`Node::binary`] does not get.
+    /// The value of `--http-port`, which another binary does not get.
     pub http_port: u16,
     /// The value of `--node-name`.
     pub name: String,

@@ -116,6 +116,12 @@ impl Source {
         Ok(self.read_unchecked(workflow_id, run_id).await?.map(|mut run| {
             run.relations.has_successor =
                 current.is_some_and(|it| it.relations.first_run_id == run.relations.first_run_id);
+            // The description of 1.27 does not say to which run one was reset. That run waits for the same children.
+            let is_heir = |it: &&Run| run.relations.children.iter().any(|child| it.relations.children.contains(child));
+            if let Some(heir) = current.filter(|_| !self.has_admin && run.state.reset_run_id.is_empty()).filter(is_heir)
+            {
+                run.state.reset_run_id.clone_from(&heir.run_id);
+            }
             run
         }))
     }
