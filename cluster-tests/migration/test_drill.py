@@ -153,6 +153,10 @@ async def drill(directory, *, release=None, is_behind_nginx=False):
         applications = await start_applications(stack, directory, balancer.address, namespace, release)
         await everyone("open", "run")
         await asyncio.gather(*(reset_loan(client, name, release) for name in applications))
+        if not has(release, "updates that survive an eviction"):
+            refusal = await asyncio.to_thread(cluster.migrate, "start", namespace, *source_flags, succeeds=False)
+            assert "can make a pending one hang" in refusal
+            source_flags.append("--public-api")
         await migrate("start", *source_flags, "--rate=1000", "--wait")
 
         # Python's SDK would not retry a call that has waited in Temporal for ten seconds, so those are left to end.

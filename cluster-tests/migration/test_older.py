@@ -209,7 +209,7 @@ def release(request):
 
 @pytest.fixture(scope="module")
 def older(release):
-    with older_server(release, SETTINGS) as server:
+    with older_server(release, SETTINGS | {"frontend.enableUpdateWorkflowExecution": False}) as server:
         yield server
 
 

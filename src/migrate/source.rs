@@ -30,12 +30,15 @@ use std::sync::Arc;
 
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::record::{self, SourceFinding};
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::filter::v1::WorkflowExecutionFilter;
+use bristlecone_proto::temporal::api::update::v1::UpdateRef;
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::list_closed_workflow_executions_request::Filters;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CountWorkflowExecutionsRequest, CountWorkflowExecutionsResponse, GetClusterInfoResponse, GetSystemInfoResponse,
     ListClosedWorkflowExecutionsRequest, ListWorkflowExecutionsRequest, ListWorkflowExecutionsResponse,
+    PollWorkflowExecutionUpdateRequest,
 };
 use bytes::Bytes;
 use prost_types::Timestamp;
@@ -54,8 +57,8 @@ pub use self::run::Run;
 pub(crate) use self::schedule::as_scheduler;
 pub use self::schedule::has_manual_actions;
 pub(crate) use self::settled::{STALL_TIME, stalled};
-use crate::temporal::Client;
-use crate::temporal::errors::is_namespace_not_found;
+use crate::temporal::errors::{is_disabled, is_namespace_not_found};
+use crate::temporal::{Client, IDENTITY};
 
 /// The number of items to ask for in a page of a listing.
 const PAGE_SIZE: i32 = 500;
@@ -68,6 +71,8 @@ pub struct Source {
     has_admin: bool,
     /// Its visibility store accepts queries.
     has_queries: bool,
+    /// The admin service was asked for, but is not used, because it could make updates hang.
+    endangers_updates: bool,
     settings: Arc<Settings>,
     names: Names,
 }
@@ -172,8 +177,11 @@ impl Source {
             check_is_temporal(&client).await?;
             return Err(admin_closed(&status));
         }
-        let has_admin = api == Api::Admin;
-        let mut source = Self { client, version: version.into(), has_admin, has_queries: true, settings, names };
+        let endangers_updates =
+            api == Api::Admin && !release.has(Ability::UpdatesSurviveEviction) && allows_updates(&client).await?;
+        let has_admin = api == Api::Admin && !endangers_updates;
+        let mut source =
+            Self { client, version: version.into(), has_admin, has_queries: true, endangers_updates, settings, names };
         if !release.has(Ability::QueriesInEveryStore) {
             source.has_queries = match source.list(check::DIVIDED_RUNS.into(), Bytes::new()).await {
                 Err(Error::Call(status)) if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) => {
@@ -392,6 +400,20 @@ async fn check_is_temporal(client: &Client) -> Result<()> {
         }
         Err(status) if !is_denied(&status) => Err(status.into()),
         _ => Ok(()),
+    }
+}
+
+/// Returns whether updates are turned on, by polling one that does not exist.
+async fn allows_updates(client: &Client) -> Result<bool> {
+    let workflow_execution = Some(WorkflowExecution { workflow_id: IDENTITY.into(), run_id: String::new() });
+    let request = PollWorkflowExecutionUpdateRequest {
+        namespace: client.namespace().to_owned(),
+        update_ref: Some(UpdateRef { workflow_execution, update_id: IDENTITY.into() }),
+        ..PollWorkflowExecutionUpdateRequest::default()
+    };
+    match client.workflow::<()>("PollWorkflowExecutionUpdate", &request).await {
+        Err(status) if is_disabled(&status) => Ok(false),
+        polled => unless_missing(polled).map(|_| true),
     }
 }
 

@@ -26,7 +26,7 @@ const SYSTEM_IDS: &str = "WorkflowId BETWEEN 'temporal-sys-a' AND 'temporal-sys-
 const NAMED_RUNS_MAX: usize = 20;
 
 impl Source {
-    /// Returns why no namespace can move from this Temporal.
+    /// Returns why the namespace cannot be copied from this Temporal at all.
     pub fn check_server(&self) -> Vec<SourceFinding> {
         let subject = format!("Temporal {}", self.version);
         let untested =
@@ -35,7 +35,12 @@ impl Source {
             let problem = "its visibility store accepts no queries, so not all runs can be found";
             blocker("basic-visibility", &subject, problem, "give Temporal an advanced visibility store first")
         });
-        untested.into_iter().chain(basic).collect()
+        let updates = self.endangers_updates.then(|| {
+            let problem = "updates are on, and in this release the admin service can make a pending one hang";
+            let remedy = "pass --public-api, or turn off frontend.enableUpdateWorkflowExecution";
+            blocker("experimental-updates", &subject, problem, remedy)
+        });
+        untested.into_iter().chain(basic).chain(updates).collect()
     }
 
     /// Returns what prevents a cutover or changes with it, apart from single runs and schedules. It takes a few calls.

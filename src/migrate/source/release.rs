@@ -20,6 +20,8 @@ pub(crate) enum Ability {
     RawHistory,
     /// Every visibility store accepts queries.
     QueriesInEveryStore,
+    /// An update starts over if its run is evicted. In older releases, it waits for a task that never comes.
+    UpdatesSurviveEviction,
     /// A run can be reset while it has children, and no close policy applies to them.
     ResetWithChildren,
     /// Reading a run's stored state does not evict it from the cache, with its pending queries and updates.
@@ -41,7 +43,7 @@ impl Release {
 
     pub fn has(self, ability: Ability) -> bool {
         let first = match ability {
-            Ability::RawHistory | Ability::QueriesInEveryStore => 24,
+            Ability::RawHistory | Ability::QueriesInEveryStore | Ability::UpdatesSurviveEviction => 24,
             Ability::ResetWithChildren => 27,
             Ability::ReadWithoutEviction | Ability::QueueConfig => 29,
             Ability::NullCloseTime => 30,
