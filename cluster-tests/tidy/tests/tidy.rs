@@ -71,7 +71,8 @@ const LAYERS: [(&str, &[&str]); 2] = [
 const TECHNOLOGIES: [(&str, &str); 3] = [("rocksdb", "storage"), ("openraft", "raft"), ("object_store", "src/objects")];
 
 /// The state machine's allowed dependencies. None gives it a clock, files, threads or randomness.
-const MACHINE: [&str; 8] = ["bristlecone-proto", "bytes", "jiff", "prost", "prost-types", "serde", "serde_json", "url"];
+const MACHINE: [&str; 9] =
+    ["bristlecone-proto", "bytes", "jiff", "prost", "prost-types", "serde", "serde_json", "url", "farmhash"];
 
 const GUARDS: &str = include_str!("../../guards.txt");
 
@@ -587,6 +588,8 @@ fn no_decision_depends_on_the_text_of_an_error() {
         "src/base/retry.rs",
         "storage/src/state/rocks/messages.rs",
         "src/migrate/temporal/errors.rs",
+        // This reason is not an error's. It is the note that a cutover has left on a task queue.
+        "src/migrate/source/handover.rs",
         // These only add to a message where its cause is: a line of a file, a variable, or a position in a query.
         "src/cli/config.rs",
         "src/cli/environment.rs",

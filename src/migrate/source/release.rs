@@ -6,8 +6,10 @@
 
 use std::ops::RangeInclusive;
 
-/// The minor versions on which the migration drill has passed.
+/// The minor versions on which the migration drill has passed, except for [`FAILED`].
 const TESTED: RangeInclusive<u32> = 22..=32;
+/// On this release, an application of the drill hangs after a node that forwards its calls has crashed.
+const FAILED: u32 = 23;
 
 /// A release of Temporal: the minor part of a version `1.MINOR.PATCH`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,6 +56,10 @@ impl Release {
 
     /// Returns why a namespace cannot move from this release, and the remedy.
     pub fn refusal(self) -> Option<(String, String)> {
+        if self.0 == FAILED {
+            let problem = "applications can hang while a namespace moves from this release";
+            return Some((problem.into(), format!("upgrade Temporal to 1.{}", FAILED + 1)));
+        }
         let (oldest, newest) = (TESTED.start(), TESTED.end());
         let remedy =
             if self.0 < *oldest { format!("upgrade Temporal to 1.{oldest}") } else { "upgrade Bristlecone".into() };
@@ -79,6 +85,7 @@ mod tests {
         let remedy = |version| Release::of(version).refusal().map(|(_, remedy)| remedy);
         assert_eq!(["1.22.0", "1.32.1-rc.2"].map(remedy), [None, None]);
         assert_eq!(remedy("1.3.0").unwrap(), "upgrade Temporal to 1.22");
+        assert_eq!(remedy("1.23.1").unwrap(), "upgrade Temporal to 1.24");
         for version in ["1.310.0", "2.22.0", ""] {
             assert_eq!(remedy(version).unwrap(), "upgrade Bristlecone");
         }
