@@ -14,7 +14,7 @@ use super::{Error, Result};
 const EXAMPLES_MAX: usize = 5;
 /// A run takes four calls, and by default a frontend of Temporal accepts 2,400 a second.
 const RUN_TIME_MIN: Duration = Duration::from_micros(4_000_000 / 2_400);
-/// What a run takes with a small database, such as that of Temporal's development server.
+/// The time per run with a small database, such as that of Temporal's development server.
 const RUN_TIME_SLOW: Duration = Duration::from_millis(40);
 /// By default, Temporal accepts this many changes of deployments and task queues at once, and then one a second.
 const ROUTING_BURST: usize = 10;

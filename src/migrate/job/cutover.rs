@@ -60,7 +60,7 @@ struct QuietPeriod {
     ignores_workers: bool,
 }
 
-/// What keeps a pause from ending.
+/// The reason that a pause has not ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Delay {
     /// This step is in progress.

@@ -58,7 +58,7 @@ pub(super) struct Progress {
     pub writers: Vec<Finding>,
     /// The workers that poll Temporal directly, each with its latest poll, the most recent first.
     pub workers: Vec<Finding>,
-    /// What a cutover or its rollback could not do.
+    /// The steps that a cutover or its rollback could not complete.
     notes: Vec<Finding>,
     /// The writes that may be direct, by their fingerprints.
     pub unconfirmed_writes: BTreeMap<[u64; 2], UnconfirmedWrite>,

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::source::STALL_TIME;
 
-/// What the unsettled workflows wait for and since when, by their subjects.
+/// The cause and start time of each unsettled workflow's wait, by subject.
 #[derive(Debug, Default)]
 pub(super) struct Stalls(BTreeMap<String, (Unsettled, Instant)>);
 

@@ -24,7 +24,7 @@ pub(crate) const POLL_NANOS_MAX: i64 = 70_000 * NANOS_PER_MS;
 /// The pollers that the nodes are asked about at a time.
 const POLLERS_PER_ASK: usize = 5_000;
 
-/// What is known of the direct workers when a cutover has been requested.
+/// The known state of the direct workers when a cutover has been requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Workers {
     None,
