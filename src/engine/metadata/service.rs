@@ -200,6 +200,12 @@ impl Meta {
         &self.lost_quorums
     }
 
+    /// Returns the log index that the view has reached. The replica's own applied index lags behind the view while it
+    /// applies several entries at once, and the view's index skips the entries that change no row.
+    pub fn applied(&self) -> u64 {
+        self.group.applied().max(self.view().index)
+    }
+
     /// Returns this node's replica of the meta group.
     pub fn group(&self) -> &Group {
         &self.group

@@ -131,5 +131,6 @@ impl NamespaceLookup for Lookup<'_> {
 
 /// Returns whether this node's metadata is older than the shard's last fence. If so, it must not run the actor.
 pub fn is_behind_fence(shard: &Group, meta: &Meta) -> bool {
-    meta.group().applied() < shard.cursor().meta_index && !planted!(FenceForgotten)
+    // The fence is read first, because this node may be committing a newer one.
+    shard.cursor().meta_index > meta.applied() && !planted!(FenceForgotten)
 }

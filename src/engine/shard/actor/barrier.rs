@@ -19,7 +19,7 @@ impl Actor {
         if self.is_newly_held() {
             return reject(message, CallError::NotLeader { hint: None });
         }
-        self.pending.fence(self.ctx.metadata.group().applied());
+        self.pending.fence(self.ctx.metadata.applied());
         if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
             let fenced = Kind::Fenced(slots::to_message(&self.slots));
             self.pending.reply(respond, reply::of(fenced));

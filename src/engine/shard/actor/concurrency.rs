@@ -71,7 +71,7 @@ impl Actor {
             self.pending.rows().put_row(self.slots.start, &owner_key(&queue), &owner);
             // A later leader that did not know of the limit would ignore it, and delete the owner.
             if is_first {
-                self.pending.fence(view.index.max(self.ctx.metadata.group().applied()));
+                self.pending.fence(self.ctx.metadata.applied());
             }
             // The broker drops a shard's tasks while it waits for the shard's counts.
             self.backlog.set_limits(view.concurrency_limits());
