@@ -346,6 +346,17 @@ async def test_an_export_stops_before_an_activity_that_it_holds_back_times_out(c
     assert 'held back, for example in "short"' in await exporting
 
 
+async def test_a_run_timeout_starts_over_only_if_the_operator_accepts_that(cluster, temporal):
+    name = cluster.create_namespace("orders")
+    here = Calls(await cluster.connect(name))
+    await here.start("run", workflow_run_timeout={"seconds": 3600})
+    await here.start("chain", workflow_execution_timeout={"seconds": 3600})
+    for flags in ["--dry-run"], []:
+        output = await export(cluster, name, temporal, *flags, succeeds=False)
+        assert 'start over in Temporal, for example in "run";' in output
+    assert (await export(cluster, name, temporal, "--restart-run-timeouts"))["runs_copied"] == 2
+
+
 async def test_an_export_waits_for_a_local_activity_without_pausing_clients(cluster, temporal):
     name = cluster.create_namespace("orders")
     here, renewal = (

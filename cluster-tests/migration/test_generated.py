@@ -119,7 +119,7 @@ class Batch:
 
     async def export(self, new_name):
         flags = f"--temporal-address={self.temporal.address}", f"--temporal-namespace={new_name}", "--rate=5000"
-        flags += f"--drain-timeout={TIMEOUT}s", f"--max-pause={TIMEOUT}s"
+        flags += f"--drain-timeout={TIMEOUT}s", f"--max-pause={TIMEOUT}s", "--restart-run-timeouts"
         try:
             await self.migrate("export", *flags)
         except AssertionError as refusal:

@@ -123,6 +123,9 @@ async def test_temporal_is_locked_and_a_second_cluster_needs_a_flag(cluster, nod
         await old.start("late")
 
     await second("abort", "--yes")
+    await second.start("--take-over")
+    await second("abort", "--yes")
+    assert "after a move to cluster" in plan(namespace, temporal.address, code=2)["findings"][0]["problem"]
     await second.start("--take-over", "--wait")
     assert (await old.DescribeSchedule(schedule_id="yearly")).schedule.state.paused
     await second("cutover", *PATIENT, "--no-lock", "--watch-for=0s")

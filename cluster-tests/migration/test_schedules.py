@@ -118,24 +118,30 @@ async def test_a_long_cutover_loses_no_time_to_jitter_the_catchup_window_or_an_o
     jittery = await create(source, "jittery", HOUR, "SKIP", jitter=HOUR)
     # The pause below lasts for two of these times, and ends more than the window after the first.
     await create(source, "brief", 8 * SECOND, "SKIP", lasts=SECOND / 1000, window=10 * SECOND)
+    # Its delayed runs together take longer than its interval.
+    await create(source, "busy", 6 * SECOND, "SKIP", lasts=2.5 * SECOND)
     with proxy(temporal) as slow:
         await migrate.start(via=slow)
-        await migrate.until(lambda status: status["schedules_copied"] == 2, "the schedules")
+        await migrate.until(lambda status: status["schedules_copied"] == 3, "the schedules")
         planned = (await jittery.describe()).info.next_action_times
         slow.rewrite["PatchSchedule"] = lambda response: time.sleep(18.5) or response
         began = time.time()
         await migrate("cutover", *PATIENT, "--watch-for=0s")
     here = await cluster.connect(namespace)
+    ended = time.time()
     assert planned[1] in (await here.get_schedule_handle("jittery").describe()).info.next_action_times
     delayed = set(range(int(began) // 8 * 8 + 8, int(began) + 19, 8))
 
     async def have_run():
         times = await times_of(here, "brief")
         assert delayed <= set(times) and len(times) == len(set(times)), times
-        return True
+        times = [it for it in await times_of(here, "busy") if it > began]
+        assert times == list(range(times[0], times[-1] + 1, 6))
+        return times[-1] > ended
 
     await until(have_run, "the delayed times")
-    await here.get_schedule_handle("brief").delete()
+    for name in "brief", "busy":
+        await here.get_schedule_handle(name).delete()
 
 
 async def test_an_update_that_spans_a_rollback_does_not_pause_its_schedule(cluster, temporal, namespace):

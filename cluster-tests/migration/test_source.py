@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import grpc
 import pytest
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.api.operatorservice.v1 import ListSearchAttributesResponse
 from temporalio.api.workflowservice import v1 as api
 from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
@@ -114,6 +115,14 @@ def varint(number):
     return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + varint(number >> 7)
 
 
+def orphan(encoded):
+    """Turns an event into the completion of an activity that was never scheduled."""
+    event = HistoryEvent.FromString(encoded)
+    event.event_type = "EVENT_TYPE_ACTIVITY_TASK_COMPLETED"
+    event.activity_task_completed_event_attributes.scheduled_event_id = 1
+    return event.SerializeToString()
+
+
 @pytest.mark.parametrize(
     "change, kind, problem",
     [
@@ -122,8 +131,9 @@ def varint(number):
         (lambda events: [events[0], *events[2:]], "bad-history", "event 3 is in the place of event 2"),
         (lambda events: [], "bad-history", "event 1 is missing"),
         (lambda events: [it.replace(b"Order", b"Orde\xff") for it in events], "bad-history", "UTF-8"),
+        (lambda events: [*events[:-1], orphan(events[-1])], "not-importable", "event"),
     ],
-    ids=["field", "type", "gap", "empty", "text"],
+    ids=["field", "type", "gap", "empty", "text", "importer"],
 )
 async def test_what_a_history_would_lose_is_refused_by_name(temporal, filled, change, kind, problem):
     with proxy(temporal) as source:
@@ -382,6 +392,7 @@ async def test_a_backfill_that_is_starting_workflows_prevents_a_cutover(temporal
     await schedule.backfill(ScheduleBackfill(*[datetime(it, 1, 1, tzinfo=UTC) for it in (1990, 2020)]))
     await old.poll("report")
 
+    assert "running-backfill" in plan(namespace, temporal.address, code=2)["finding_counts"]
     assert "a backfill is starting" in cluster.migrate("cutover", namespace, *CUTOVER, succeeds=False)
     await schedule.delete()
 

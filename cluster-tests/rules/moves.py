@@ -53,7 +53,7 @@ class Move:
 
     def export(self, drain_timeout=INSTANT):
         options = {"drain_timeout": drain_timeout, "pause_max": DAY, "restarts_activities": True}
-        options["allows_earlier_runs"] = True
+        options |= {"allows_earlier_runs": True, "restarts_run_timeouts": True}
         self.here.ExportNamespace(target=self.endpoint, options=options)
 
     def abort(self):

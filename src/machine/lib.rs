@@ -51,7 +51,7 @@ pub use activity::silent::PRESENCE_TIME;
 pub use bristlecone_proto::entity::{Input, Reply};
 pub use context::{ArchiveParts, Limits, Namespace, StepContext};
 pub use entity::check::{Violation, check};
-pub use entity::deadline::{Deadlines, deadline};
+pub use entity::deadline::{Deadlines, deadline, execution_expiration, run_expiration};
 pub use entity::outbox::{is_newly_blocked, needs_operator, needs_redelivery};
 pub use entity::row::Row;
 pub use entity::soft_started::SoftStartedTask;

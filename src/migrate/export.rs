@@ -361,7 +361,7 @@ impl Export<'_> {
         blockers::check_copy_time(count, pause.shortest, pause_max(options))?;
         self.state.lock().shortest_pause = pause.shortest;
         let found = self.blockers().await?;
-        blockers::check_permanent(&found).map(|()| found)
+        blockers::check_permanent(&found, options).map(|()| found)
     }
 
     /// Waits for the activities, workflow tasks and messages that exist now, so that nothing is held back for a long
@@ -446,7 +446,7 @@ impl Export<'_> {
             self.ctx.data.fence_shards(self.id, deadline()).await?;
         }
         let found = self.blockers().await?;
-        blockers::check_permanent(&found)?;
+        blockers::check_permanent(&found, options)?;
         if let Some(reason) = blockers::of_open_runs(&found, options).filter(|_| !planted!(ExportedUnsettled)) {
             blockers::check_deadlines(&found, options, self.ctx.clock.wall(), Duration::ZERO, Duration::ZERO)?;
             return Ok(self.state.lock().keep_waiting(&found, reason, options, Instant::now()));

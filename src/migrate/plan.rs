@@ -1,31 +1,39 @@
 //! Plans the migration of a namespace from Temporal: what it would move, how long it would take, and its blockers.
 //!
 //! # Contract
-//! Planning only reads, at a bounded rate and one page of runs at a time. It uses the copier's reader, so it refuses
-//! the same things. The state of every open run is read. Unless the plan is thorough, closed runs and histories are
-//! only sampled.
+//! Planning only reads, at a bounded rate and one page of runs at a time. It uses the copier's reader and the shards'
+//! importer, so it refuses the same things. Every open run is read. Unless the plan is thorough, closed runs are only
+//! sampled.
+
+mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::Limits;
+use bristlecone_machine::reply::code;
+use bristlecone_machine::time::timestamp;
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::import::Kind;
+use bristlecone_proto::entity::{ImportRun, ImportSchedule, Rejection};
 use bristlecone_proto::record::SourceFinding;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
+use self::trial::TrialImport;
 use crate::export::ExpectedPause;
 use crate::source::{
-    self, Api, Error, Listed, Listing, Names, Queue, Result, Run, STALL_TIME, Source, stalled, warning,
+    self, Api, Error, Listed, Listing, Names, Queue, Result, Run, STALL_TIME, Source, blocker, stalled, warning,
 };
 use crate::temporal::{Client, Temporal};
 use crate::throttled::{Caller, Throttled};
 
 /// The most runs or schedules that are read at a time, here and, for the estimate, in a cutover.
 const READS_MAX: u32 = 8;
-/// How many open runs, and how many closed ones, have their histories read for a plan that is not thorough.
+/// How many closed runs are read for a plan that is not thorough.
 const SAMPLE_RUNS: u64 = 100;
 /// How many findings of one kind are kept.
 const EXAMPLES_MAX: usize = 10;
@@ -46,12 +54,14 @@ pub struct Options {
     pub namespace: String,
     /// Never call the admin service to read runs.
     pub public_only: bool,
-    /// Read every run and every history.
+    /// Read every closed run too.
     pub is_thorough: bool,
     /// The most calls per second, for planning and for the estimate of the copy.
     pub rate: u32,
     /// The runs that closed before this Unix time in nanoseconds stay behind. 0 if all move.
     pub closed_since: i64,
+    /// The current Unix time in nanoseconds.
+    pub now: i64,
 }
 
 /// What a migration would move, its estimated duration, and its findings.
@@ -113,8 +123,10 @@ pub struct Findings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Depth {
     State,
-    /// The state and the history.
-    History,
+    /// The state and the history, which are then imported as of this Unix time in nanoseconds.
+    History {
+        now: i64,
+    },
 }
 
 struct Planner<'a> {
@@ -225,9 +237,8 @@ impl Planner<'_> {
                     self.plan.closed.count += 1;
                     self.plan.closed.bytes += run.history_bytes.unsigned_abs();
                 }
-                let depth = if is_thorough || listed <= SAMPLE_RUNS { Depth::History } else { Depth::State };
-                if is_open || depth == Depth::History {
-                    reads.push(read_run(self.source.clone(), run, depth).boxed());
+                if is_open || is_thorough || listed <= SAMPLE_RUNS {
+                    reads.push(read_run(self.source.clone(), run, Depth::History { now: self.options.now }).boxed());
                 }
             }
             let mut reads = stream::iter(reads).buffered(READS_MAX as usize);
@@ -310,8 +321,11 @@ impl Planner<'_> {
         let mut token = Bytes::new();
         loop {
             let page = self.source.list_schedules(token).await?;
-            let reads: Vec<_> =
-                page.items.into_iter().map(|id| read_schedule(self.source.clone(), id).boxed()).collect();
+            let reads: Vec<_> = page
+                .items
+                .into_iter()
+                .map(|id| read_schedule(self.source.clone(), id, self.options.now).boxed())
+                .collect();
             let mut reads = stream::iter(reads).buffered(READS_MAX as usize);
             while let Some(exists) = reads.next().await {
                 let exists = self.unless_refused(exists)?.unwrap_or(true);
@@ -349,27 +363,57 @@ async fn read_run(source: Source, listed: Listed, depth: Depth) -> Result<Option
     let Some(run) = source.read_run(&listed.workflow_id, &listed.run_id).await? else { return Ok(None) };
     let (version, since) = (run.version(), Instant::now());
     let unsettled = source.unsettled(&run).await?.map(|reason| Unsettled { listed, version, reason, since });
-    let history = if depth == Depth::History { Some(read_history(&source, &run).await) } else { None };
+    let history = match depth {
+        Depth::State => None,
+        Depth::History { now } => Some(try_import(&source, &run, now).await),
+    };
     Ok(Some(Read { run, unsettled, history }))
 }
 
-async fn read_history(source: &Source, run: &Run) -> Result<()> {
-    let mut history = source.history(run, 1);
+/// Reads a run's history, and passes it through the importer.
+async fn try_import(source: &Source, run: &Run, now: i64) -> Result<()> {
+    let mut trial = TrialImport::new(source.namespace(), EntityKind::Workflow, &run.workflow_id, now);
+    let mut apply = |batches, state| {
+        let part = ImportRun { run_id: run.run_id.clone(), batches, state, ..ImportRun::default() };
+        trial.apply(Kind::Run(part.into())).map_err(|rejection| refusal(&run.subject(), &rejection))
+    };
+    // The last page goes with the state, as in a copy.
+    let (mut history, mut last) = (source.history(run, 1), Vec::new());
     loop {
         match history.next().await {
-            Ok(Some(_)) => {}
+            Ok(Some(page)) if last.is_empty() || page.is_empty() => last.extend(page),
+            Ok(Some(page)) => apply(std::mem::replace(&mut last, page), None)?,
+            // The check of the namespace names a reserved id.
+            Ok(None) if EntityKind::of(&run.workflow_id) != EntityKind::Workflow => return Ok(()),
+            Ok(None) => return apply(last, Some(run.state.clone())),
             // Neither a deleted run nor a new search attribute blocks a migration.
             Err(Error::Call(status)) if status.code() == Code::NotFound => return Ok(()),
-            Ok(None) | Err(Error::Stale) => return Ok(()),
+            Err(Error::Stale) => return Ok(()),
             Err(error) => return Err(error),
         }
     }
 }
 
 /// Returns whether the schedule still exists.
-async fn read_schedule(source: Source, id: String) -> Result<bool> {
+async fn read_schedule(source: Source, id: String, now: i64) -> Result<bool> {
     let Some(description) = source.read_schedule(&id).await? else { return Ok(false) };
-    source.check_schedule(&id, &description).await.map(|()| true)
+    source.check_schedule(&id, &description).await?;
+    source.check_backfill(&id, &description).await?;
+    let schedule =
+        ImportSchedule { description: Some(description), processed: Some(timestamp(now)), ..ImportSchedule::default() };
+    let mut trial = TrialImport::new(source.namespace(), EntityKind::Schedule, &id, now);
+    trial.apply(Kind::Schedule(schedule.into())).map_err(|rejection| refusal(&format!("schedule {id}"), &rejection))?;
+    Ok(true)
+}
+
+/// Describes a rejection of the importer. A plan does not know the cluster's limits, so exceeding one is only a note.
+fn refusal(subject: &str, rejection: &Rejection) -> Error {
+    Error::Refused(if rejection.code == code::FAILED_PRECONDITION {
+        warning("large-state", subject, &rejection.message, "give this cluster Temporal's limits first")
+    } else {
+        let remedy = "change, reset or delete it. If a setting is named, give this cluster Temporal's value instead";
+        blocker("not-importable", subject, &rejection.message, remedy)
+    })
 }
 
 #[cfg(test)]

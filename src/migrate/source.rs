@@ -464,7 +464,8 @@ fn refused(kind: &str, subject: impl Display, problem: impl Display, remedy: &st
     Error::Refused(blocker(kind, subject, problem, remedy))
 }
 
-fn blocker(kind: &str, subject: impl Display, problem: impl Display, remedy: &str) -> SourceFinding {
+/// Creates a finding that prevents a cutover.
+pub(crate) fn blocker(kind: &str, subject: impl Display, problem: impl Display, remedy: &str) -> SourceFinding {
     SourceFinding { is_blocking: true, ..warning(kind, subject, problem, remedy) }
 }
 

@@ -27,9 +27,9 @@ pub(crate) struct Args {
     /// Number of workflows to run before the measurement starts.
     #[arg(long, default_value_t = 200)]
     warmup: u64,
-    /// Number of operations in flight.
-    #[arg(long, default_value_t = 32)]
-    concurrency: usize,
+    /// Number of operations in flight [default: 32, and always 1 for `latency`].
+    #[arg(long)]
+    concurrency: Option<usize>,
     /// Issue this many operations per second, and measure latency from the time each one was due.
     #[arg(long, conflicts_with = "concurrency")]
     rate: Option<f64>,
@@ -84,6 +84,13 @@ impl Args {
             (None, Scenario::Open) => Duration::from_secs(86_400),
             (None, _) => Duration::from_secs(1),
         };
+        let concurrency = match (self.concurrency, self.scenario) {
+            (None | Some(1), Scenario::Latency) => 1,
+            (Some(_), Scenario::Latency) => {
+                anyhow::bail!("`latency` runs one operation at a time; remove --concurrency")
+            }
+            (concurrency, _) => concurrency.unwrap_or(32),
+        };
         Ok(Config {
             targets: connection.addresses,
             connector: connection.connector,
@@ -91,7 +98,7 @@ impl Args {
             scenario: self.scenario,
             count: self.count,
             warmup: self.warmup,
-            concurrency: if self.scenario == Scenario::Latency { 1 } else { self.concurrency },
+            concurrency,
             rate: self.rate,
             pollers: self.pollers,
             eager: !self.no_eager,

@@ -28,6 +28,9 @@ pub(crate) struct Args {
     /// Continue after --drain-timeout. Activities that are still running are restarted in Temporal.
     #[arg(long)]
     restart_activities: bool,
+    /// Export open runs that have a run timeout. It starts over in Temporal.
+    #[arg(long)]
+    restart_run_timeouts: bool,
     /// Abort the export if calls would pause for longer than this [default: 1m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_pause: Option<Duration>,
@@ -55,6 +58,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             drain_timeout: args.drain_timeout.map(TryInto::try_into).transpose()?,
             pause_max: args.max_pause.map(TryInto::try_into).transpose()?,
             restarts_activities: args.restart_activities,
+            restarts_run_timeouts: args.restart_run_timeouts,
             allows_earlier_runs: args.allow_earlier_runs,
             ..Options::default()
         }),

@@ -33,7 +33,7 @@ pub(crate) struct Flags {
     /// Use only Temporal's public API. Needed if its admin service is not accessible.
     #[arg(long)]
     public_api: bool,
-    /// Read every history instead of a sample, and list every finding.
+    /// Read every closed run instead of a sample, and list every finding.
     #[arg(long)]
     thorough: bool,
     /// Plan to move only those closed runs that have closed within this time, such as 7d [default: all].
@@ -53,14 +53,16 @@ pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
     let endpoint = flags.temporal.endpoint()?;
     check_connection(&endpoint).await.map_err(anyhow::Error::msg)?;
     let connection = SystemDialer.dial(&endpoint).map_err(|status| anyhow!("{}", status.message()))?;
+    let now = SystemClock.wall();
     let options = Options {
+        now,
         namespace: flags.namespace,
         public_only: flags.public_api,
         is_thorough: flags.thorough,
         rate: flags.rate,
-        closed_since: flags.closed_within.map_or(0, |within| {
-            SystemClock.wall().saturating_sub(i64::try_from(within.as_nanos()).unwrap_or(i64::MAX))
-        }),
+        closed_since: flags
+            .closed_within
+            .map_or(0, |within| now.saturating_sub(i64::try_from(within.as_nanos()).unwrap_or(i64::MAX))),
     };
     let reported = Cell::new(Instant::now());
     let report = |plan: &Plan| {

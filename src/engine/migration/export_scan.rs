@@ -8,9 +8,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
-use bristlecone_machine::Run;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos};
+use bristlecone_machine::{Run, execution_expiration, run_expiration};
 use bristlecone_proto::entity::{EntityId, SlotRange};
 use bristlecone_proto::node::scan_runs::{Cursor, Part};
 use bristlecone_proto::node::scanned_runs::blocker::Kind;
@@ -260,7 +260,7 @@ impl Scan<'_> {
                 kinds = blockers_of_run(&run, self.namespace_id);
                 kinds.extend(self.has_inherited_child(&run)?.then_some(Kind::InheritedChild));
                 has_removed_attribute |= self.has_removed_attribute(run.started.search_attributes.as_ref());
-                timed.extend(run.activities.iter().filter_map(|(_, activity)| start_deadline(activity)));
+                timed.extend(run.activities.iter().filter_map(|(_, activity)| start_deadline(&run, activity)));
                 let started =
                     run.activities.iter().filter_map(|(_, activity)| activity.started_time.as_ref().map(nanos));
                 timed.extend(started.min().map(|time| (Kind::RunningActivity, time)));
@@ -325,12 +325,14 @@ fn add_blocker(found: &mut Vec<Blocker>, kind: Kind, encoded_id: &str, time: i64
     }
 }
 
-/// Returns by when the activity's next attempt must start, if it has a timeout that is not retried. Temporal measures
-/// both of those from the scheduled event.
-fn start_deadline(activity: &record::Activity) -> Option<(Kind, i64)> {
-    let timeouts = [activity.schedule_to_start_timeout, activity.schedule_to_close_timeout];
-    let timeout = timeouts.iter().map(|it| duration_nanos(it.as_ref())).filter(|timeout| *timeout > 0).min()?;
+/// Returns by when the activity's next attempt must start, if its run has a timeout, or it has one that is not retried.
+/// Temporal measures both of the latter from the scheduled event.
+fn start_deadline(run: &Run, activity: &record::Activity) -> Option<(Kind, i64)> {
     let scheduled = nanos(&activity.first_scheduled_time.or(activity.scheduled_time)?);
+    let own = [activity.schedule_to_start_timeout, activity.schedule_to_close_timeout];
+    let of_run = run_expiration(run).map(|time| time.saturating_sub(scheduled));
+    let timeout =
+        own.iter().map(|it| duration_nanos(it.as_ref())).chain(of_run).filter(|timeout| *timeout > 0).min()?;
     let is_running = activity.started_time.is_some();
     let kind = if is_running { Kind::RunningActivityDeadline } else { Kind::WaitingActivityDeadline };
     Some((kind, scheduled.saturating_add(timeout - (timeout / 2).min(START_MARGIN_MAX))))
@@ -355,6 +357,8 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
     };
     let activities = || run.activities.iter().map(|(_, activity)| activity);
     let is_large = run.head.next_event_id > TEMPORAL_EVENTS_MAX || run.head.history_size > TEMPORAL_HISTORY_BYTES_MAX;
+    // The history has the time at which the execution expires, so a timeout that this caps stays as it is.
+    let is_capped = |time: i64| execution_expiration(run).is_some_and(|cap| cap - time < 1_000 * NANOS_PER_MS);
     let checks = [
         (Kind::NexusOperation, !run.nexus_operations.is_empty()),
         (Kind::Session, activities().any(|it| it.started_time.is_some() && it.activity_type == SESSION_ACTIVITY_TYPE)),
@@ -365,6 +369,7 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
         (Kind::LargeHistory, is_large),
         (Kind::RetryWithStartTimeout, activities().any(would_time_out)),
         (Kind::Paused, run.is_paused()),
+        (Kind::RunTimeout, run_expiration(run).is_some_and(|time| !is_capped(time))),
     ];
     checks.into_iter().filter_map(|(kind, applies)| applies.then_some(kind)).collect()
 }

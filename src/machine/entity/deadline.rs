@@ -130,7 +130,7 @@ pub(crate) fn due(
 
 /// Returns when the run times out: its start time plus backoff plus run timeout, capped at the execution's expiration.
 /// The wait for a workflow limit does not count. Returns `None` during it, or if the run has no run timeout.
-pub(crate) fn run_expiration(run: &Run) -> Option<UnixNanos> {
+pub fn run_expiration(run: &Run) -> Option<UnixNanos> {
     let timeout = duration_nanos(run.started.workflow_run_timeout.as_ref());
     if timeout == 0 || run.waits_for_limit() {
         return None;
@@ -141,7 +141,7 @@ pub(crate) fn run_expiration(run: &Run) -> Option<UnixNanos> {
 }
 
 /// Returns when the whole chain of runs times out, if it has an execution timeout.
-pub(crate) fn execution_expiration(run: &Run) -> Option<UnixNanos> {
+pub fn execution_expiration(run: &Run) -> Option<UnixNanos> {
     if run.head.reset_start_time.is_some() {
         let timeout = duration_nanos(run.started.workflow_execution_timeout.as_ref());
         return (timeout > 0).then(|| run.start_time.saturating_add(timeout));

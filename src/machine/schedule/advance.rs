@@ -90,16 +90,17 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
     if !takes_actions(schedule) {
         // Times that pass while the schedule is paused are not caught up later.
         set_processed(draft, now);
-        end_cutover_delay(draft);
+        set_cutover_delay(draft, None);
         return true;
     }
-    let (window, cutover_delay) = (catchup_window(schedule), schedule.head.cutover_delay);
+    let (window, mut cutover_delay) = (catchup_window(schedule), schedule.head.cutover_delay);
     let updated = schedule.head.update_time.as_ref().map_or(i64::MIN, nanos);
     let processed = schedule.head.processed.as_ref().map_or(now, nanos);
     let mut search = spec.after(&seed, processed, *probes).until(now);
     let mut taken = 0;
     for next in search.by_ref().take_while(|next| next.actual <= now).take(TIMES_MAX) {
         taken += 1;
+        cutover_delay.take_if(|delay| delay.is_buffered && !is_catching_up(draft, next.actual));
         set_processed(draft, next.actual);
         if next.actual < updated {
             continue;
@@ -117,16 +118,31 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
     charge(draft, probes, search.probes());
     let is_caught_up = taken < TIMES_MAX && !search.is_exhausted();
     if is_caught_up {
-        end_cutover_delay(draft);
+        let waiting = cutover_delay.filter(|delay| delay.runs_in_turn && (taken > 0 || delay.is_buffered));
+        cutover_delay = waiting.map(|delay| record::CutoverDelay { is_buffered: true, ..delay });
     }
+    set_cutover_delay(draft, cutover_delay);
     is_caught_up
 }
 
-fn end_cutover_delay(draft: &mut Draft<'_>) {
-    if draft.entity().schedule.as_ref().is_some_and(|schedule| schedule.head.cutover_delay.is_some())
+/// Returns whether the latest workflow has started so late that it has had clearly less time than the spec gives it
+/// before the next time, `due`. If it has had that time, the two would overlap without a cutover too.
+fn is_catching_up(draft: &Draft<'_>, due: UnixNanos) -> bool {
+    let Some(head) = draft.entity().schedule.as_ref().map(|schedule| &schedule.head) else { return false };
+    let interval = due.saturating_sub(head.processed.as_ref().map_or(due, nanos));
+    let started = head.recent_actions.last().and_then(|action| action.actual_time.as_ref()).map_or(0, nanos);
+    let is_starting = head.starting.iter().filter_map(|start| start.schedule_time.as_ref()).any(|time| {
+        // A start that stays blocked must not make the buffer grow.
+        due.saturating_sub(nanos(time)) <= MOVE_DELAY_MAX
+    });
+    is_starting || due.saturating_sub(started) < interval - interval / 10
+}
+
+fn set_cutover_delay(draft: &mut Draft<'_>, delay: Option<record::CutoverDelay>) {
+    if draft.entity().schedule.as_ref().is_some_and(|schedule| schedule.head.cutover_delay != delay)
         && let Some(schedule) = draft.schedule_mut()
     {
-        schedule.head.cutover_delay = None;
+        schedule.head.cutover_delay = delay;
     }
 }
 

@@ -112,14 +112,15 @@ pub(super) fn of_jitter(found: &[Blocker]) -> Option<String> {
 }
 
 /// Fails if there are blockers that waiting does not remove, and names them all.
-pub(super) fn check_permanent(found: &[Blocker]) -> Result<()> {
-    describe(found, |kind| explain(kind).0 == Ends::Never).map_or(Ok(()), |reasons| Err(Error::Permanent(reasons)))
+pub(super) fn check_permanent(found: &[Blocker], options: Options) -> Result<()> {
+    describe(found, |kind| explain(kind).0 == Ends::Never && !is_restarted(kind, options))
+        .map_or(Ok(()), |reasons| Err(Error::Permanent(reasons)))
 }
 
 /// Describes the blockers that must end before applications are paused, or returns `None` if the drain is complete.
 /// Fails if one is permanent, or if they have outlasted the drain's `time_left`.
 pub(super) fn of_drain(found: &[Blocker], options: Options, time_left: Duration) -> Result<Option<String>> {
-    check_permanent(found)?;
+    check_permanent(found, options)?;
     let is_late = time_left.is_zero();
     match describe(found, |kind| explain(kind).0 == Ends::Later && !(is_late && is_restarted(kind, options))) {
         Some(reason) if is_late => Err(Error::Permanent(format!("--drain-timeout has passed, and {reason}"))),
@@ -144,7 +145,8 @@ pub(super) fn check_copy_time(count: u64, shortest: Duration, pause_max: Duratio
 }
 
 fn is_restarted(kind: Kind, options: Options) -> bool {
-    options.restarts_activities && kind == Kind::RunningActivity
+    (options.restarts_activities && kind == Kind::RunningActivity)
+        || (options.restarts_run_timeouts && kind == Kind::RunTimeout)
 }
 
 fn describe(found: &[Blocker], matters: impl Fn(Kind) -> bool) -> Option<String> {
@@ -204,6 +206,11 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
             "cron workflows are open, which Temporal would run twice after an import",
             "terminate them, and start them again after the export",
         ),
+        Kind::RunTimeout => (
+            Ends::Never,
+            "open runs have a run timeout, which would start over in Temporal",
+            "let them finish, or pass --restart-run-timeouts",
+        ),
         Kind::Session => (
             Ends::Never,
             "sessions are open, which cannot finish while activities are held back",
@@ -214,12 +221,12 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
         }
         Kind::WaitingActivityDeadline => (
             Ends::Depends,
-            "activities would reach their schedule-to-start or schedule-to-close timeout while they are held back",
+            "activities would reach their schedule-to-start, schedule-to-close or run timeout while they are held back",
             "let the long activities finish first, or export when those are not in use",
         ),
         Kind::RunningActivityDeadline => (
             Ends::Depends,
-            "restarted activities would reach their schedule-to-start or schedule-to-close timeout",
+            "restarted activities would reach their schedule-to-start, schedule-to-close or run timeout",
             "let them finish, without --restart-activities",
         ),
         Kind::ScheduleWithJitter => (
@@ -275,7 +282,7 @@ mod tests {
             failure(of_drain(&mixed, Options::default(), SECOND)),
             r#"workflows are paused, which Temporal cannot import, for example in "order"; unpause them"#
         );
-        assert!(check_permanent(&[Blocker { kind: i32::MAX, ..Blocker::default() }]).is_err());
+        assert!(check_permanent(&[Blocker { kind: i32::MAX, ..Blocker::default() }], Options::default()).is_err());
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::finding::Kind;
 use bristlecone_proto::migration::{Finding, Options};
-use bristlecone_proto::node::scan_runs::Part;
+use bristlecone_proto::node::scan_runs::{Cursor, Part};
 use bristlecone_proto::record::Namespace;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
@@ -19,9 +19,10 @@ use crate::temporal::Client;
 
 /// An activity, a workflow task or a message that lasts this long is reported.
 const SAMPLE_TIME: Duration = Duration::from_secs(2);
+/// How long closed runs are checked. The export itself checks the others before it delays any call.
+const CLOSED_RUNS_TIME: Duration = Duration::from_secs(5);
 
-/// Returns the blockers of an export, what it would wait for, and its expected pause. Of the closed runs, only the
-/// oldest of each slot are checked.
+/// Returns the blockers of an export, what it would wait for, and its expected pause.
 ///
 /// # Errors
 /// `UNAVAILABLE` if Temporal or a shard does not respond.
@@ -47,10 +48,9 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
         sleep(SAMPLE_TIME).await;
         lasting.update(&scan(Part::Blockers).await?.blockers, options, Instant::now());
     }
-    let closed = scan(Part::Closed).await?.runs;
-    let closed = closed.iter().filter(|run| runs::is_workflow(run)).try_for_each(|run| {
-        runs::is_kept(run, namespace, options, now).map(drop).map_err(|error| error.about(&runs::subject(run)))
-    });
+    let closed = check_closed_runs(ctx, namespace, options).await;
+    let unchecked = matches!(closed, Ok(false))
+        .then(|| "only the oldest were checked; the export checks the others before it delays any call".to_owned());
     let target = Target::new(client, id);
     let in_temporal = match target.check().await {
         Ok(Some(_)) => ctx.check_no_workers(id, &target).await,
@@ -59,9 +59,9 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
     let checks = [
         ("Temporal", in_temporal),
         ("the pause", fits),
-        ("open runs", blockers::check_permanent(&found)),
+        ("open runs", blockers::check_permanent(&found, options)),
         ("activities", blockers::check_deadlines(&found, options, now, drain_timeout(options), pause.shortest)),
-        ("closed runs", closed),
+        ("closed runs", closed.map(drop)),
     ];
     let mut findings = Vec::new();
     for (subject, outcome) in checks {
@@ -75,7 +75,27 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
         ("must end within --drain-timeout", blockers::of_running_work(&found)),
         ("must end within --drain-timeout", lasting.describe_since(began)),
         ("if Temporal creates CHASM schedules", blockers::of_jitter(&found)),
+        ("closed runs", unchecked),
     ];
     findings.extend(notes.into_iter().filter_map(|(subject, it)| Some(ctx.finding(Kind::Note, subject.into(), it?))));
     Ok(findings)
+}
+
+/// Checks the closed runs, oldest first. Returns whether there was time for all.
+async fn check_closed_runs(ctx: &Context, namespace: &Namespace, options: Options) -> Result<bool> {
+    let (mut cursors, began) = (BTreeMap::<u32, Cursor>::new(), Instant::now());
+    while began.elapsed() < CLOSED_RUNS_TIME {
+        let closed = ctx.scanner.scan_runs(&namespace.id, Part::Closed, &cursors, deadline()).await?.runs;
+        if closed.is_empty() {
+            return Ok(true);
+        }
+        for run in closed {
+            if runs::is_workflow(&run) {
+                runs::is_kept(&run, namespace, options, ctx.clock.wall())
+                    .map_err(|error| error.about(&runs::subject(&run)))?;
+            }
+            cursors.entry(run.slot).or_default().advance(run.time, run.run_id);
+        }
+    }
+    Ok(false)
 }

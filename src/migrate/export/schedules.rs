@@ -113,6 +113,9 @@ impl Export<'_> {
                 policy != ScheduleOverlapPolicy::AllowAll && head.skipped_actions == 0 && buffered.is_empty();
             let for_missed =
                 if runs_in_turn { ScheduleOverlapPolicy::BufferAll } else { ScheduleOverlapPolicy::Unspecified };
+            let may_skip = runs_in_turn && policy != ScheduleOverlapPolicy::BufferAll && missed.len() > 1;
+            let message = "have several delayed times, and their overlap policy can skip a later time while those run";
+            self.note("schedules", message, usize::from(may_skip));
             for (number, patch) in self.patches(id, &buffered, &missed, for_missed).await?.into_iter().enumerate() {
                 self.patch(id, &format!("times {number}"), patch).await?;
                 // This returns once the patch has been applied.

@@ -166,14 +166,13 @@ impl Attempt<'_> {
 
     /// Pauses the schedules, and copies until a pass is short enough for the pause.
     async fn prepare(&self, compared: UnixNanos) -> Result<()> {
-        let (session, since) =
-            (self.session, timestamp(compared.saturating_sub(LAG_NANOS_MAX).max(self.session.closed_since())));
-        session.copy_listed(Listing::TimedOutSince(since), BTreeSet::new(), Expect::SomeCopied).await;
+        let (session, since) = (self.session, compared.saturating_sub(LAG_NANOS_MAX));
+        self.copy_since(Listing::TimedOutSince, since).await;
         session.begin_handover().await?;
         session.mark_schedules_dirty(Schedules::All).await;
         session.retry_forever(|| session.pass(Urgency::Urgent)).await;
         // A schedule remembers only its last ten runs.
-        session.copy_listed(Listing::ScheduledSince(since), BTreeSet::new(), Expect::SomeCopied).await;
+        self.copy_since(Listing::ScheduledSince, since).await;
         // From here on, only dirty deployments are read, so the pause does not grow with their number.
         session.retry_forever(|| session.copy_metadata(Metadata::Deployment(""))).await;
         for _ in 0..CATCH_UP_PASSES_MAX {
@@ -185,6 +184,12 @@ impl Attempt<'_> {
             }
         }
         Err(too_slow(self.pause_max, &Delay::Step("workflows change faster than they can be copied".into())))
+    }
+
+    /// Copies the runs of a listing that begins at `since`, except for those that stay behind.
+    async fn copy_since(&self, listing: fn(prost_types::Timestamp) -> Listing, since: UnixNanos) {
+        let since = timestamp(since.max(self.session.closed_since()));
+        self.session.copy_listed(listing(since), BTreeSet::new(), Expect::SomeCopied).await;
     }
 
     /// Keeps copying while the forwarded polls end, and then the workflow tasks that cannot be copied while they run.
@@ -224,8 +229,7 @@ impl Attempt<'_> {
             *delay.lock() = Delay::Step("Temporal had not responded".into());
             let source = session.retry_forever(|| session.refresh()).await;
             // A client may have seen a timeout in a listing, which adds no marker.
-            let since = timestamp(prepared.saturating_sub(TIMEOUTS_OVERLAP_NANOS).max(session.closed_since()));
-            session.copy_listed(Listing::TimedOutSince(since), BTreeSet::new(), Expect::SomeCopied).await;
+            self.copy_since(Listing::TimedOutSince, prepared.saturating_sub(TIMEOUTS_OVERLAP_NANOS)).await;
             *delay.lock() = Delay::Step("a shard of this cluster had not responded".into());
             session.check_handover(&source)
         };

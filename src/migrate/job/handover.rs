@@ -26,7 +26,7 @@ impl Session<'_> {
     pub async fn begin_handover(&self) -> Result<()> {
         let source = self.retry_forever(|| self.refresh()).await;
         self.check_handover(&source)?;
-        let begun = Handover::Begun(self.cluster_id());
+        let begun = source.handover().claimed_by(self.cluster_id());
         self.retry_forever(|| async { self.note_if_denied(source.record_handover(&begun).await) }).await;
         Ok(())
     }
@@ -38,7 +38,7 @@ impl Session<'_> {
 
     /// Removes the record of a cutover that was rolled back.
     pub async fn cancel_handover(&self, source: &Source) -> Result<()> {
-        if *source.handover() == Handover::None {
+        if !matches!(source.handover(), Handover::Begun(_)) {
             return Ok(());
         }
         self.note_if_denied(source.record_handover(&Handover::None).await)

@@ -127,7 +127,8 @@ impl Session<'_> {
             None => None,
         };
         self.mark_started_runs_dirty(&description).await?;
-        let cutover_delay = processed.map(|time| CutoverDelay { runs_in_turn: runs_in_turn(&description, time) });
+        let cutover_delay =
+            processed.map(|time| CutoverDelay { runs_in_turn: runs_in_turn(&description, time), is_buffered: false });
         let (description, processed) = (Some(description), Some(timestamp(processed.unwrap_or(now))));
         let mut schedule = ImportSchedule { description, processed, cutover_delay, ..ImportSchedule::default() };
         // A cutover copies every schedule again, so earlier copies need no results, buffered actions or backfills.

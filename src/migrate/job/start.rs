@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Context, summary};
-use crate::source::{self, Api, Handover, Names, Source};
+use crate::source::{self, Api, Names, Source};
 use crate::temporal::Client;
 
 /// The default of `Options.rate`: a fifth of what one of Temporal's frontends allows by default.
@@ -84,7 +84,8 @@ impl Context {
                 None => String::new(),
             };
             if handed_over.is_some() && !is_served {
-                source.record_handover(&Handover::None).await.map_err(|error| unreadable(error.to_string()))?;
+                let claimed = source.handover().claimed_by(self.meta.view().cluster.cluster_id.clone());
+                source.record_handover(&claimed).await.map_err(|error| unreadable(error.to_string()))?;
             }
             let begin = Kind::Begin(Begin { namespace: Some(namespace), replaces });
             self.meta.change_migration("", 0, begin, deadline).await

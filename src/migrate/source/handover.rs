@@ -26,6 +26,7 @@ pub const HANDOVER_KEY: &str = "bristlecone.handover";
 const DEPRECATED_KEY: &str = "bristlecone.handover.deprecated";
 const BEGUN: &str = "moving to cluster ";
 const COMMITTED: &str = "moved to cluster ";
+const EARLIER: &str = ", after a move to cluster ";
 /// The reason of a locked queue's rate limit is this, followed by the former rate if it had one.
 const LOCKED: &str = "Locked after a move to Bristlecone. The former rate was ";
 
@@ -35,6 +36,12 @@ pub(crate) enum Handover {
     None,
     /// A cutover has begun. It may have committed.
     Begun(String),
+    /// Like `Begun`, from the moment at which an operator overrides an `earlier` cluster's record. Neither a rollback
+    /// nor an abort removes it, because that cluster may still have the workflows.
+    TakenOver {
+        by: String,
+        earlier: String,
+    },
     Committed(String),
 }
 
@@ -47,18 +54,32 @@ impl Handover {
         }
         let text = info.data.remove(HANDOVER_KEY).unwrap_or_default();
         let handover = match text.strip_prefix(BEGUN) {
-            Some(cluster_id) => Self::Begun(cluster_id.to_owned()),
+            Some(ids) => match ids.split_once(EARLIER) {
+                Some((by, earlier)) => Self::TakenOver { by: by.to_owned(), earlier: earlier.to_owned() },
+                None => Self::Begun(ids.to_owned()),
+            },
             None if text.is_empty() => Self::None,
             None => Self::Committed(text.trim_start_matches(COMMITTED).to_owned()),
         };
         (handover, is_locked)
     }
 
+    /// Returns the record that lets the cluster with this id move the namespace.
+    pub fn claimed_by(&self, cluster_id: String) -> Self {
+        match self {
+            Self::None => Self::Begun(cluster_id),
+            _ if self.allows(&cluster_id) => self.clone(),
+            Self::Begun(earlier) | Self::Committed(earlier) | Self::TakenOver { by: earlier, .. } => {
+                Self::TakenOver { by: cluster_id, earlier: earlier.clone() }
+            }
+        }
+    }
+
     /// Returns whether the cluster with this id may move the namespace.
     fn allows(&self, cluster_id: &str) -> bool {
         match self {
             Self::None => true,
-            Self::Begun(id) => id == cluster_id,
+            Self::Begun(id) | Self::TakenOver { by: id, .. } => id == cluster_id,
             Self::Committed(_) => false,
         }
     }
@@ -68,6 +89,7 @@ impl Handover {
         match self {
             Self::None => String::new(),
             Self::Begun(cluster_id) => format!("{BEGUN}{cluster_id}"),
+            Self::TakenOver { by, earlier } => format!("{BEGUN}{by}{EARLIER}{earlier}"),
             Self::Committed(cluster_id) => format!("{COMMITTED}{cluster_id}"),
         }
     }
@@ -169,8 +191,10 @@ mod tests {
 
     #[test]
     fn only_the_cluster_that_began_a_handover_may_continue_it() {
-        let records = [Handover::None, Handover::Begun("a".into()), Handover::Committed("a".into())];
-        for (record, allowed) in records.into_iter().zip([[true, true], [true, false], [false, false]]) {
+        let taken_over = Handover::Committed("b".into()).claimed_by("a".into());
+        assert_eq!(taken_over.claimed_by("a".into()).text(), "moving to cluster a, after a move to cluster b");
+        let records = [Handover::None, Handover::Begun("a".into()), taken_over, Handover::Committed("a".into())];
+        for (record, allowed) in records.into_iter().zip([[true, true], [true, false], [true, false], [false, false]]) {
             let mut info = NamespaceInfo { data: [(HANDOVER_KEY.into(), record.text())].into(), ..Default::default() };
             assert_eq!(["a", "b"].map(|cluster_id| record.allows(cluster_id)), allowed);
             assert_eq!((Handover::take(&mut info).0, info.data.len()), (record, 0));

@@ -3,6 +3,8 @@
 //! A description only counts the buffered actions, and omits backfills. The workflow behind a schedule has both in
 //! its memory, and shows them when it continues as new, which it does on request.
 
+use std::time::Duration;
+
 use bristlecone_machine::time::{NANOS_PER_MS, nanos};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::ImportSchedule;
@@ -20,15 +22,20 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListSchedulesResponse, SignalWorkflowExecutionRequest,
 };
 use bytes::Bytes;
+use tokio::time::sleep;
 use tonic::Status;
 
-use super::{PAGE_SIZE, Page, Result, Run, Source, is_denied, refused, unless_missing, unless_unimplemented, wire};
+use super::{
+    Error, PAGE_SIZE, Page, Result, Run, Source, is_denied, refused, unless_missing, unless_unimplemented, wire,
+};
 use crate::temporal::decode;
 
 /// The workflow behind a schedule has this type. Its id is encoded like that of our entity.
 const SCHEDULER_TYPE: &str = "temporal-sys-scheduler-workflow";
 /// An action that starts further from its time than this may be part of a backfill.
 const ON_TIME_NANOS: i64 = 5_000 * NANOS_PER_MS;
+/// How long a plan watches a schedule that may be running a backfill.
+const BACKFILL_SAMPLE_TIME: Duration = Duration::from_secs(2);
 /// The longest notes that a cutover can keep within its own. Temporal allows 1,000 bytes in all.
 const NOTES_BYTES_MAX: usize = 900;
 
@@ -119,6 +126,18 @@ impl Source {
         }
     }
 
+    /// Checks, without a write, that no backfill is starting workflows that may overlap. A description omits backfills,
+    /// so this watches whether the schedule keeps starting such workflows far from their times.
+    ///
+    /// # Errors
+    /// A call failed, or there is such a backfill.
+    pub(crate) async fn check_backfill(&self, id: &str, description: &DescribeScheduleResponse) -> Result<()> {
+        let Some(before) = description.info.as_ref().filter(|info| may_be_backfilling(info)) else { return Ok(()) };
+        sleep(BACKFILL_SAMPLE_TIME).await;
+        let after = self.read_schedule(id).await?.and_then(|it| it.info).filter(may_be_backfilling);
+        after.filter(|after| after.action_count > before.action_count).map_or(Ok(()), |_| Err(running_backfill(id)))
+    }
+
     /// Adds the last result, the buffered actions and the backfills to a described schedule. The workflow behind it may
     /// have to continue as new for that, so this is only for a cutover.
     ///
@@ -134,8 +153,7 @@ impl Source {
         };
         let state = self.read_scheduler(id, &info).await?;
         if state.ongoing_backfills.first().is_some_and(|backfill| overlaps(backfill.overlap_policy())) {
-            let problem = "a backfill is starting its workflows, which pausing the schedule does not stop";
-            return Err(refused("running-backfill", format_args!("schedule {id}"), problem, "let it finish"));
+            return Err(running_backfill(id));
         }
         (schedule.buffered, schedule.backfills) = (state.buffered_starts, state.ongoing_backfills);
         // Temporal does not follow workflows that may overlap.
@@ -164,10 +182,6 @@ impl Source {
     }
 
     async fn read_scheduler(&self, id: &str, info: &ScheduleInfo) -> Result<wire::ScheduleState> {
-        let is_off_time = |action: &ScheduleActionResult| {
-            let [due, started] = [action.schedule_time, action.actual_time].map(|it| nanos(&it.unwrap_or_default()));
-            started.abs_diff(due) > ON_TIME_NANOS.unsigned_abs()
-        };
         // An unfinished backfill has buffered, skipped or started some of its actions.
         let may_have_work =
             info.buffer_size > 0 || info.overlap_skipped > 0 || info.recent_actions.iter().any(is_off_time);
@@ -258,6 +272,22 @@ impl Source {
         let event = if request.wait_new_event { events.next_back() } else { events.next() };
         Ok(event.and_then(|event| event.attributes))
     }
+}
+
+fn is_off_time(action: &ScheduleActionResult) -> bool {
+    let [due, started] = [action.schedule_time, action.actual_time].map(|it| nanos(&it.unwrap_or_default()));
+    started.abs_diff(due) > ON_TIME_NANOS.unsigned_abs()
+}
+
+/// Temporal does not list the workflows that may overlap as running.
+fn may_be_backfilling(info: &ScheduleInfo) -> bool {
+    let is_listed = |run: &WorkflowExecution| info.running_workflows.contains(run);
+    info.recent_actions.last().is_some_and(|it| is_off_time(it) && !it.start_workflow_result.iter().any(is_listed))
+}
+
+fn running_backfill(id: &str) -> Error {
+    let problem = "a backfill is starting its workflows, which pausing the schedule does not stop";
+    refused("running-backfill", format_args!("schedule {id}"), problem, "let it finish")
 }
 
 fn is_active(description: &DescribeScheduleResponse) -> bool {

@@ -1,0 +1,58 @@
+//! Imports a run or a schedule into an entity in memory, to learn whether a cluster would accept it.
+
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_machine::time::RealTime;
+use bristlecone_machine::{Entity, Input, Limits, Namespace, StepContext};
+use bristlecone_proto::entity::import::Kind;
+use bristlecone_proto::entity::{EntityId, Import, Rejection, input, reply};
+use bristlecone_proto::{EntityKind, record};
+
+/// The import of one run or schedule.
+pub(super) struct TrialImport {
+    entity: Entity,
+    namespace: Namespace,
+    now: RealTime,
+}
+
+impl TrialImport {
+    /// `now` is the Unix time in nanoseconds.
+    pub fn new(namespace: &record::Namespace, kind: EntityKind, business_id: &str, now: i64) -> Self {
+        Self {
+            entity: Entity::new(EntityId::new(&namespace.id, &namespace.name, kind, business_id)),
+            namespace: Namespace {
+                id: namespace.id.clone(),
+                name: namespace.name.clone(),
+                search_attributes: namespace.search_attributes.clone(),
+                is_held: true,
+                ..Namespace::default()
+            },
+            now: RealTime(now),
+        }
+    }
+
+    /// Applies the next part, as a cluster with the default limits would. The plan checks a history's size itself.
+    pub fn apply(&mut self, part: Kind) -> Result<(), Rejection> {
+        let context = StepContext {
+            now: self.now,
+            seed: 0,
+            limits: &Limits { history_bytes_max: i64::MAX, history_events_max: i64::MAX, ..Limits::default() },
+            namespace: &self.namespace,
+            namespaces: &MetaView::default(),
+            caller_timeout_ms: 0,
+            schedule_starts_max: 0,
+            feature_level: u32::MAX,
+            request_id_version: 0,
+        };
+        let import = Import { id: 1, is_copy: true, marker_counter: 0, kind: Some(part) };
+        let input = Input { kind: Some(input::Kind::Import(import.into())), origin: None };
+        let step = bristlecone_machine::step(&self.entity, &input, &context);
+        if let Some(reply::Kind::Rejected(rejection)) = step.reply.kind {
+            return Err(rejection);
+        }
+        if let Some(next) = step.next {
+            self.entity = next;
+            self.entity.settle();
+        }
+        Ok(())
+    }
+}
