@@ -142,7 +142,7 @@ def metrics(cluster):
         return response.read().decode()
 
 
-async def test_a_namespace_is_copied_verified_and_taken_over(cluster, temporal, namespace, migrate):
+async def test_a_namespace_is_copied_verified_and_overridden(cluster, temporal, namespace, migrate):
     source = await temporal.connect(namespace)
     async with worker(source):
         await (await begin(source, "closed", count=0)).result()
@@ -296,7 +296,7 @@ async def test_a_cutover_outlives_the_node_that_began_it(cluster, temporal, name
             await asyncio.to_thread(cluster.start_all)
 
 
-async def test_settings_that_no_listing_shows_are_taken_over(cluster, temporal, namespace, migrate):
+async def test_settings_that_no_listing_shows_are_overridden(cluster, temporal, namespace, migrate):
     with proxy(temporal) as lagging:
         lagging.rewrite["ListWorkerDeployments"] = lambda _: b""
         await migrate.start("--wait", via=lagging)

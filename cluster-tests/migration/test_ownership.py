@@ -115,18 +115,18 @@ async def test_temporal_is_locked_and_a_second_cluster_needs_a_flag(cluster, nod
     assert "Revoke" in (await first.until(lambda it: it["phase"] == "completed", "the lock"))["summary"]
 
     assert [it["kind"] for it in plan(namespace, temporal.address, code=2)["findings"]] == ["handed-over", "locked"]
-    assert "--take-over" in await second("cutover", *PATIENT, succeeds=False)
-    assert "--take-over" in await second.start(succeeds=False)
-    assert "already been moved here" in await first.start("--take-over", succeeds=False)
+    assert "--ignore-handover" in await second("cutover", *PATIENT, succeeds=False)
+    assert "--ignore-handover" in await second.start(succeeds=False)
+    assert "already been moved here" in await first.start("--ignore-handover", succeeds=False)
     assert not (await brief_poll(old.client, "charge", "worker")).task_token
     with pytest.raises(RPCError, match="Deprecated"):
         await old.start("late")
 
     await second("abort", "--yes")
-    await second.start("--take-over")
+    await second.start("--ignore-handover")
     await second("abort", "--yes")
     assert "after a move to cluster" in plan(namespace, temporal.address, code=2)["findings"][0]["problem"]
-    await second.start("--take-over", "--wait")
+    await second.start("--ignore-handover", "--wait")
     assert (await old.DescribeSchedule(schedule_id="yearly")).schedule.state.paused
     await second("cutover", *PATIENT, "--no-lock", "--watch-for=0s")
     assert await activity_rate(old, "charge") == 7

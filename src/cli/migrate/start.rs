@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// Start although the namespace was cut over before. Temporal lacks everything since then, and the cluster that
     /// took it must no longer run it.
     #[arg(long)]
-    take_over: bool,
+    ignore_handover: bool,
     /// Wait until everything has been copied once.
     #[arg(long)]
     wait: bool,
@@ -51,7 +51,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         public_api: args.public_api,
         after_restore: args.after_restore,
         closed_within: args.closed_within.map(TryInto::try_into).transpose()?,
-        take_over: args.take_over,
+        ignore_handover: args.ignore_handover,
     };
     let mut admin = target.connect(TIMEOUT).await?;
     let mut status = admin.start_migration(with_deadline(request, TIMEOUT)).await.map_err(rpc_error)?.into_inner();

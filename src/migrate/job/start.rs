@@ -64,7 +64,7 @@ impl Context {
             let is_served =
                 local.as_ref().is_some_and(|it| it.id == source.namespace_id() && !it.migration_phase().is_held());
             let is_restored = local.as_ref().is_some_and(|it| it.migration_phase() == Phase::Suspended);
-            let refusal = handed_over.clone().filter(|_| !(request.take_over || is_restored || is_served));
+            let refusal = handed_over.clone().filter(|_| !(request.ignore_handover || is_restored || is_served));
             if let Some(finding) = source.check_server().into_iter().chain(refusal).next() {
                 return Err(unreadable(source::Error::Refused(finding).to_string()));
             }

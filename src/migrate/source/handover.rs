@@ -38,7 +38,7 @@ pub(crate) enum Handover {
     Begun(String),
     /// Like `Begun`, from the moment at which an operator overrides an `earlier` cluster's record. Neither a rollback
     /// nor an abort removes it, because that cluster may still have the workflows.
-    TakenOver {
+    Overridden {
         by: String,
         earlier: String,
     },
@@ -55,7 +55,7 @@ impl Handover {
         let text = info.data.remove(HANDOVER_KEY).unwrap_or_default();
         let handover = match text.strip_prefix(BEGUN) {
             Some(ids) => match ids.split_once(EARLIER) {
-                Some((by, earlier)) => Self::TakenOver { by: by.to_owned(), earlier: earlier.to_owned() },
+                Some((by, earlier)) => Self::Overridden { by: by.to_owned(), earlier: earlier.to_owned() },
                 None => Self::Begun(ids.to_owned()),
             },
             None if text.is_empty() => Self::None,
@@ -69,8 +69,8 @@ impl Handover {
         match self {
             Self::None => Self::Begun(cluster_id),
             _ if self.allows(&cluster_id) => self.clone(),
-            Self::Begun(earlier) | Self::Committed(earlier) | Self::TakenOver { by: earlier, .. } => {
-                Self::TakenOver { by: cluster_id, earlier: earlier.clone() }
+            Self::Begun(earlier) | Self::Committed(earlier) | Self::Overridden { by: earlier, .. } => {
+                Self::Overridden { by: cluster_id, earlier: earlier.clone() }
             }
         }
     }
@@ -79,7 +79,7 @@ impl Handover {
     fn allows(&self, cluster_id: &str) -> bool {
         match self {
             Self::None => true,
-            Self::Begun(id) | Self::TakenOver { by: id, .. } => id == cluster_id,
+            Self::Begun(id) | Self::Overridden { by: id, .. } => id == cluster_id,
             Self::Committed(_) => false,
         }
     }
@@ -89,7 +89,7 @@ impl Handover {
         match self {
             Self::None => String::new(),
             Self::Begun(cluster_id) => format!("{BEGUN}{cluster_id}"),
-            Self::TakenOver { by, earlier } => format!("{BEGUN}{by}{EARLIER}{earlier}"),
+            Self::Overridden { by, earlier } => format!("{BEGUN}{by}{EARLIER}{earlier}"),
             Self::Committed(cluster_id) => format!("{COMMITTED}{cluster_id}"),
         }
     }
@@ -110,7 +110,7 @@ impl Source {
     pub(crate) fn check_handover(&self, cluster_id: &str) -> Option<SourceFinding> {
         let problem =
             format!("Temporal has recorded it as \"{}\", so its workflows may run there", self.handover().text());
-        let remedy = "stop them in that cluster, and then pass --take-over to `bristlecone migrate start`";
+        let remedy = "stop them in that cluster, and then pass --ignore-handover to `bristlecone migrate start`";
         (!self.handover().allows(cluster_id))
             .then(|| blocker("handed-over", format_args!("namespace {}", self.name()), problem, remedy))
     }
@@ -191,9 +191,9 @@ mod tests {
 
     #[test]
     fn only_the_cluster_that_began_a_handover_may_continue_it() {
-        let taken_over = Handover::Committed("b".into()).claimed_by("a".into());
-        assert_eq!(taken_over.claimed_by("a".into()).text(), "moving to cluster a, after a move to cluster b");
-        let records = [Handover::None, Handover::Begun("a".into()), taken_over, Handover::Committed("a".into())];
+        let overridden = Handover::Committed("b".into()).claimed_by("a".into());
+        assert_eq!(overridden.claimed_by("a".into()).text(), "moving to cluster a, after a move to cluster b");
+        let records = [Handover::None, Handover::Begun("a".into()), overridden, Handover::Committed("a".into())];
         for (record, allowed) in records.into_iter().zip([[true, true], [true, false], [true, false], [false, false]]) {
             let mut info = NamespaceInfo { data: [(HANDOVER_KEY.into(), record.text())].into(), ..Default::default() };
             assert_eq!(["a", "b"].map(|cluster_id| record.allows(cluster_id)), allowed);

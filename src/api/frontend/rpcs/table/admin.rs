@@ -239,7 +239,7 @@ rpcs! {
             types: StartMigrationRequest => MigrationStatus,
             handler: start_migration(request, deadline), status: Served, moving: Local,
             permission: ClusterAdmin, target: source_address, audit: Always,
-            ids: [namespace, take_over, rate, public_api],
+            ids: [namespace, ignore_handover, rate, public_api],
             response: Actual,
             scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
         }
