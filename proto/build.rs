@@ -25,6 +25,7 @@ const OWN_FILES: &[&str] = &[
     "bristlecone/entity.proto",
     "bristlecone/migration.proto",
     "bristlecone/node.proto",
+    "bristlecone/standby.proto",
     "bristlecone/admin.proto",
 ];
 
@@ -92,6 +93,8 @@ const BOXED: &[&str] = &[
     ".bristlecone.node.v1.Request.kind.entity",
     ".bristlecone.node.v1.Request.kind.backup",
     ".bristlecone.node.v1.Response.kind.backup",
+    ".bristlecone.node.v1.Request.kind.standby",
+    ".bristlecone.node.v1.Response.kind.standby",
     ".bristlecone.node.v1.Response.kind.measurements",
     ".bristlecone.node.v1.MetaCall.kind.backup",
     ".bristlecone.node.v1.MetaCall.kind.deployment",

@@ -61,6 +61,8 @@ def test_lints_and_has_the_servers_version():
         ({"backup": {"verifyEvery": "6h"}}, "need backup.uri"),
         ({"restore": {"from": "s3://b"}}, "the same point"),
         ({"restore": {"from": "s3://b", "point": "p"}, "backup": {"uri": "s3://b"}}, "restore first"),
+        ({"standby": {"of": "s3://b"}, "backup": {"uri": "s3://b"}}, "a standby takes neither"),
+        ({"standby": {"of": "s3://b"}, "replicas": 5}, "bootstrap.expect=5"),
         ({"console": {"enabled": False, "publicPath": "/ui"}}, "need console.enabled"),
         ({"tls": {"extraDnsNames": ["192.0.2.7"]}}, "tls.extraIpAddresses"),
         ({"image": {"tag": 1.10}}, "tag"),
@@ -221,6 +223,7 @@ def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
         ({"insecure": True}, "replicas=0"),
         ({"replicas": 6, "spread": {"hosts": "preferred"}}, "in one upgrade"),
         ({"restore": EVERYTHING["restore"]}, "a new release"),
+        ({"standby": {"of": "s3://b"}}, "never an existing cluster"),
     ]:
         with pytest.raises(CommandFailed, match=message):
             namespace.deploy("bristlecone", values)

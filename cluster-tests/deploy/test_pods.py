@@ -174,7 +174,7 @@ def test_settings_and_secrets_change_without_a_restart(release, namespace, tmp_p
     assert not release.deleted and release.restarts() == 0
 
 
-def test_backs_up_on_a_schedule_and_restores_into_a_new_release(release, namespace):
+def test_backs_up_on_a_schedule_for_a_restore_and_a_standby(release, namespace):
     claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
     namespace.send("POST", "persistentvolumeclaims", {"metadata": {"name": "shared"}, "spec": claim})
     storage = {"objectStorage": {"existingClaim": "shared"}, "archival": {"uri": "file:///mnt/bristlecone/archive"}}
@@ -196,8 +196,14 @@ def test_backs_up_on_a_schedule_and_restores_into_a_new_release(release, namespa
     temporal("workflow", "start", "--type=T", "--task-queue=q", "--workflow-id=survivor")
     release.cli("backup", "run")
     time = datetime.now(UTC).isoformat()
-    release.shell("helm uninstall bristlecone --cascade foreground --wait")
-    release.shell("kubectl delete pvc --selector app.kubernetes.io/name=bristlecone")
+
+    def destroy(size):
+        cluster_id = release.wait_until_healthy(size)["cluster_id"]
+        release.shell("helm uninstall bristlecone --cascade foreground --wait")
+        release.shell("kubectl delete pvc --selector app.kubernetes.io/name=bristlecone")
+        return f"OLD_ID={cluster_id}\n"
+
+    environment += destroy(3)
 
     # The fourth pod is not a first member, so it restores nothing.
     install, resume = procedure("Restore")
@@ -212,6 +218,15 @@ def test_backs_up_on_a_schedule_and_restores_into_a_new_release(release, namespa
     release.wait_until_healthy(4)
     temporal("workflow", "terminate", "--workflow-id=survivor")
     release.cli("backup", "run")
+
+    environment += destroy(4)
+    install, promote = procedure("A standby")
+    (release.directory / "values.yaml").write_text(json.dumps(values | {"replicas": 3}))
+    release.shell(environment + install)
+    release.shell('helm upgrade bristlecone "$CHART" --reset-then-reuse-values --wait --set podLabels.restarted=once')
+    release.shell(environment + promote)
+    release.wait_until_healthy(3)
+    assert "TERMINATED" in temporal("workflow", "describe", "--workflow-id=survivor")
 
 
 def served_certificate(host, ca):

@@ -91,6 +91,14 @@ def cluster(everywhere=None, first=None, outages=None, up_while_down=0):
     return {f"n{n}": node(n) for n in NODES}
 
 
+def standby(everywhere=None, first=None, outages=None):
+    """Like `cluster`, for a standby of an idle primary."""
+    usual = {"standby_promotable": 1, "standby_backup_age_seconds": lambda minute: 60 * (minute % 5 + 1)}
+    nodes = cluster(usual | (everywhere or {}), first, outages)
+    kept = ("up", "bristlecone_build_info", "process_", "standby_")
+    return {n: {name: it for name, it in series.items() if name.startswith(kept)} for n, series in nodes.items()}
+
+
 def since(minute):
     return range(minute, END + 1)
 
@@ -98,6 +106,7 @@ def since(minute):
 # No alert may fire at any time.
 QUIET = {
     "idle": cluster(),
+    "standby": standby(first={"standby_promotable": between(0, 20, 0, 1)}, outages={2: range(30, 35)}),
     "busy": cluster(
         {REQUESTS: per_minute(60_000), ERRORS: per_minute(600), LAG: 200, BACKLOG_AGE: 30, "clock_offset_seconds": -0.1}
         | latencies("raft_commit_latency", 0.05)
@@ -183,6 +192,15 @@ FIRING = {
     "late-writes": ("WritesAfterCutover", cluster(first={'migration_late_writes{namespace="orders"}': 1})),
     "dispute": ("ReplicasDisputed", cluster(first={"replica_check_disputed_groups": 1})),
     "repaired": ("NodeRepaired", cluster(first={"repairs_recent": 1, "repair_in_progress": 1})),
+    "standby-behind": ("StandbyBehind", standby(first={"standby_lag_seconds": 90})),
+    "standby-starved": ("StandbyBackupOld", standby({"standby_backup_age_seconds": per_minute(60)})),
+    "standby-failing": ("StandbyFailing", standby(first={"standby_failing": 1})),
+    "standby-empty": ("StandbyNodeUnusable", standby(first={"standby_promotable": 0})),
+    "standby-node-down": ("StandbyNodeUnusable", standby(outages={3: since(5)})),
+    "promoting": ("PromotionUnfinished", standby(first={"standby_promoting": 1})),
+    "replaced": ("Replaced", cluster(first={"cluster_replaced": 1})),
+    "unrecorded": ("TakeoverUnrecorded", cluster({"takeovers_unwritten": 1})),
+    "unchecked": ("TakeoverCheckFailing", cluster({"takeover_check_failing": 1})),
     "expiring": ("CertificateExpiring", cluster(first={"certificates_expiring": 1})),
     "expired": ("CertificateExpired", cluster(first={"certificates_expired": 1})),
     "not-renewed": ("PeerCertificateExpiring", cluster(first={PEER_EXPIRY: 7_200})),

@@ -236,7 +236,7 @@ async def test_a_backup_is_restored_into_a_new_cluster(cluster, queue):
         client = await restored.connect()
         assert await runs(client) == before
         assert await client.get_workflow_handle(finished.id).fetch_history() == history
-        eventually(lambda: restored.cli("cluster", "resume") is not None, "the cluster to resume")
+        eventually(lambda: restored.cli("cluster", "resume", "--no-take-over") is not None, "the cluster to resume")
         async with worker(client, queue):
             handle = client.get_workflow_handle(unfinished.id)
             await handle.signal(Collector.add, 2)

@@ -268,12 +268,12 @@ def test_a_restored_cluster_asks_about_expired_runs_and_continues_the_backups(no
         assert clone.json("backup", "schedule")["destination"] is None
         eventually(lambda: clone.count("default") == 0, "the deletion")
     with restored:
-        refusal = restored.cli("cluster", "resume", succeeds=False)
+        refusal = restored.cli("cluster", "resume", "--no-take-over", succeeds=False)
         assert all(part in refusal for part in ('"default": 2', "order-1", "--delete-expired")), refusal
         assert "--delete-expired" in restored.cli("cluster", "resume", "--force", succeeds=False)
         restored.cli("retention", "unset", "terminated")
         # Without the key, the backups would no longer be encrypted.
-        assert restored.json("cluster", "resume")["backups_continue_to"] is None
+        assert restored.json("cluster", "resume", "--no-take-over")["backups_continue_to"] is None
         assert "backup not continued" in restored.cli("cluster", "health", "--allow-too-few-nodes")
         restored.kill(1)
         assert "does not match" in restored.restore(uri, "--if-empty", "--cluster-id=other", succeeds=False)

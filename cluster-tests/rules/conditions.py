@@ -4,8 +4,10 @@ A condition is a generator that takes a `Scene`, and yields twice. The cells are
 attempted at the second. Afterwards it lifts the condition, so that delayed work can continue.
 """
 
+import json
 import subprocess
 import threading
+from contextlib import closing
 from functools import partial
 
 import grpc
@@ -173,6 +175,37 @@ def held(scene, read_only):
         scene.server.admin.ResumeCluster(force=True)
 
 
+def promote_standby(scene):
+    """Returns a promoted standby of a new server, which becomes the scene's, and that server's cluster id."""
+    primary = scene.server = scene.stack.enter_context(Server())
+    scene.namespace, backups = primary.namespace(), f"file://{primary.directory}/backups"
+    primary.cli("backup", "run", "--to", backups)
+    standby = scene.stack.enter_context(closing(Server()))
+    standby.extra_flags["standby-of"] = backups
+    standby.restart(1)
+    eventually(lambda: standby.cli("standby", "status"), "the standby")
+    return standby, json.loads(standby.cli("standby", "promote", "--yes", "--output=json"))["source_cluster_id"]
+
+
+def promoted(scene):
+    standby, old_id = promote_standby(scene)
+    scene.server.kill_all()
+    standby.cli("cluster", "resume", "--take-over", old_id, "--force")
+    scene.server = scene.stack.enter_context(standby)
+    scene.namespace = Namespace(standby, scene.namespace.name)
+    yield
+    yield
+
+
+def replaced(scene):
+    successor, old_id = promote_standby(scene)
+    yield
+    successor.cli("cluster", "resume", "--take-over", old_id, "--force")
+    successor_id = eventually(lambda: scene.server.admin.ClusterStatus().replaced_by.successor_id, "the takeover")
+    yield
+    scene.server.admin.ResumeCluster(take_over=successor_id, force=True)
+
+
 def restoring(scene):
     scene.stand_in, scene.role = Namespace(scene.server, unique("restoring")), "cluster"
     scene.stand_in.RecreateNamespace(settings={"retention": DAY})
@@ -307,6 +340,8 @@ STATES = {
     "NAMESPACE_STATE_REGISTERED": ("live", unchanged),
     "NAMESPACE_STATE_REGISTERED/cluster_held": ("held", partial(held, read_only=False)),
     "NAMESPACE_STATE_REGISTERED/cluster_read_only": ("r/o", partial(held, read_only=True)),
+    "NAMESPACE_STATE_REGISTERED/cluster_promoted": ("live", promoted),
+    "NAMESPACE_STATE_REGISTERED/cluster_replaced": ("r/o", replaced),
     "NAMESPACE_STATE_DEPRECATED": ("depr", deprecated),
     "NAMESPACE_STATE_SOFT_DELETED": ("soft", soft_deleted),
     "NAMESPACE_STATE_DELETED": ("del", deleted),

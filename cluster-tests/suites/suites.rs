@@ -93,6 +93,16 @@ mod safeguards {
     }
 }
 
+/// a secured standby: bad backups, outages, lost nodes and operators' mistakes
+mod standby {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(python_sdk))]
+    fn ci() {
+        run(&mut pytest("standby", "programs/test_standby.py", "ci"));
+    }
+}
+
 /// the commands of scripts/cluster, and the README's failover demo
 mod readme {
     use super::*;

@@ -27,6 +27,7 @@ mod reader;
 mod replay;
 mod repository;
 mod summary;
+mod takeover;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -41,4 +42,5 @@ pub use prune::{PointSample, PruneOptions, Pruned};
 pub use reader::{GroupReader, Progress, Rows};
 pub use repository::{Repository, SEGMENT_BYTES};
 pub use summary::{BaseSummary, Summary, TimeRange};
+pub use takeover::TakeoverRef;
 pub use verify::{FromStart, ReadLimits, ReadPositions, Verified};

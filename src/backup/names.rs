@@ -7,6 +7,7 @@
 //! leases/<point id>_<random>.lease
 //! log/<group>/<last index>-<first index>-<random>-<writer>-<size>.log
 //! points/<day>/<hour>/<point id>_<base id>_<state>_<kind>.point
+//! takeovers/<id>_<successor id>.takeover
 //! ```
 //! Ids start with a UTC time, and indexes have 20 digits, so names sort in order. A segment's name starts with its last
 //! index, so that a listing can start at the first segment that reaches past a position. A name that ends after the
@@ -25,6 +26,7 @@ pub(super) const BASES: &str = "bases";
 pub(super) const LEASES: &str = "leases";
 pub(super) const LOG: &str = "log";
 pub(super) const POINTS: &str = "points";
+pub(super) const TAKEOVERS: &str = "takeovers";
 pub(super) const MANIFEST_SUFFIX: &str = ".manifest";
 
 const ID_TIME: &str = "%Y%m%d-%H%M%S%.3f";
@@ -78,7 +80,7 @@ impl PointRef {
     }
 
     /// Returns `None` if `key` is not the name of a point.
-    pub(super) fn parse(key: &str) -> Option<Self> {
+    pub fn parse(key: &str) -> Option<Self> {
         let (id, rest) = key.rsplit('/').next()?.strip_suffix(".point")?.split_once('_')?;
         let (base_id, rest) = rest.split_once('_')?;
         let (state, kind) = rest.split_once('_')?;
@@ -98,7 +100,8 @@ impl PointRef {
         }
     }
 
-    pub(super) fn key(&self) -> String {
+    /// Returns the object's key, relative to the cluster's directory. Keys sort by time.
+    pub fn key(&self) -> String {
         format!("{}/{}_{}_{:08x}_{}.point", hour_dir(self.time), self.id, self.base_id, self.state, self.kind())
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::backup::{Base, Chunk, GroupBase, GroupPosition, Point};
 use bristlecone_raft::FIRST_INDEX;
+use bristlecone_storage::planted;
 use bristlecone_storage::state::KeyRange;
 use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
 use futures::TryStreamExt;
@@ -68,9 +69,34 @@ impl Repository {
     pub async fn open_point(&self, name: &PointRef) -> Result<RestorePlan, Error> {
         let point = self.read_point(name).await?;
         let base = self.read_complete_base(&point).await?;
+        self.plan(name, point, &base).await
+    }
+
+    /// Plans the way to a point for a reader that has the rows of an `earlier` one. The plan has no chunks, whatever the
+    /// point's base, and only the log between the two points is listed.
+    ///
+    /// # Errors
+    /// As for [`Repository::open_point`].
+    pub async fn open_point_after(&self, earlier: &Point, name: &PointRef) -> Result<RestorePlan, Error> {
+        let point = self.read_point(name).await?;
+        let groups = earlier.groups.iter().map(|at| GroupBase { start: Some(*at), chunks: Vec::new() }).collect();
+        // A new base forgets the writers before it.
+        let forgotten = earlier.writers.iter().take_while(|writer| !point.writers.contains(writer));
+        let writers = forgotten.chain(&point.writers).copied().collect();
+        let base = Base { id: earlier.base_id.clone(), groups, ..Base::default() };
+        let mut plan = self.plan(name, Point { writers, ..point.clone() }, &base).await?;
+        if planted!(StandbySkipsEntries) {
+            for (group, of_base) in plan.groups.iter_mut().zip(self.open_point(name).await?.groups) {
+                group.chunks = if group.start.extent == of_base.start.extent { of_base.chunks } else { Vec::new() };
+            }
+        }
+        Ok(RestorePlan { point, ..plan })
+    }
+
+    async fn plan(&self, name: &PointRef, point: Point, base: &Base) -> Result<RestorePlan, Error> {
         let (mut logs, mut origins, mut groups) = (BTreeMap::new(), Vec::new(), Vec::new());
         for target in &point.groups {
-            let (origin, lineage, log) = self.check_group(&base, &point, target).await?;
+            let (origin, lineage, log) = self.check_group(base, &point, target).await?;
             logs.insert(log.group_id, Arc::new(log));
             origins.push((target, origin, lineage));
         }

@@ -31,6 +31,12 @@ impl Repository {
         self.points_in(POINTS)
     }
 
+    /// Lists the points that are not older than `first`, oldest first.
+    pub fn points_from(&self, first: &PointRef) -> BoxStream<'static, Result<PointRef, Error>> {
+        let after = format!("{}/{}", names::hour_dir(first.time), first.id);
+        self.objects(POINTS, Some(after)).try_filter_map(|object| ready(Ok(PointRef::parse(&object.key)))).boxed()
+    }
+
     /// Collects [`Repository::points`].
     ///
     /// # Errors

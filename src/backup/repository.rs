@@ -30,7 +30,7 @@ pub struct Repository {
     root_uri: BlobUri,
     /// The cluster's directory.
     pub(super) store: Store,
-    keys: Option<Keys>,
+    pub(super) keys: Option<Keys>,
     pub(super) tasks: Tasks,
     pub(super) entropy: Arc<dyn Entropy>,
 }
@@ -164,7 +164,11 @@ impl Repository {
     }
 
     /// Frames and stores the result of `content`, and returns the object.
-    async fn put(&self, key: &str, content: impl FnOnce() -> Bytes + Send + 'static) -> Result<Bytes, Error> {
+    pub(super) async fn put(
+        &self,
+        key: &str,
+        content: impl FnOnce() -> Bytes + Send + 'static,
+    ) -> Result<Bytes, Error> {
         let (name, keys, salt) = (self.name(key), self.keys.clone(), self.entropy.next());
         let object = self.tasks.blocking(move || frame::seal(&name, &content(), keys.as_ref(), salt)).await?;
         self.store.put(key, object.clone()).await?;

@@ -41,7 +41,7 @@ pub(super) const VERBS: &[(&str, &str)] = &[
 
 /// The verbs and reports that belong to one noun.
 const OWN_VERBS: &str = "\
-    abort configure confirm cutover drain finalize health hold init join leave members move plan prune rebalance \
+    abort configure confirm cutover drain finalize health hold init join leave members move plan promote prune rebalance \
     rebuild recover release relocate remove resume run schedule soft-delete split start transfer-leader undelete undo \
     undrain usage validate whoami";
 

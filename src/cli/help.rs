@@ -249,6 +249,16 @@ Exit codes:
   1  The move was rejected or aborted, or the command failed
   2  The replica was still moving at the timeout";
 
+pub(super) const STANDBY: &str = "\
+Examples:
+  # Run a standby of one node
+  bristlecone start --data-dir standby --bootstrap --standby-of s3://bucket/backups
+
+  # Fail over to it. See docs/operate/standby.md
+  bristlecone standby status
+  bristlecone standby promote
+  bristlecone cluster resume --take-over PRIMARY_ID";
+
 pub(super) const CLUSTER_RECOVER: &str = "\
 Examples:
   # Report what can be recovered from one of three disks
@@ -261,7 +271,7 @@ Examples:
   bristlecone cluster recover --data-dir n1 --to recovered --confirm
   bristlecone backup restore --from file://$PWD/recovered --data-dir n1-new
   bristlecone start --data-dir n1-new --bootstrap
-  bristlecone cluster resume";
+  bristlecone cluster resume --take-over OLD_CLUSTER_ID";
 
 pub(super) const CLUSTER_UPGRADE_STATUS: &str = "\
 Columns:

@@ -46,6 +46,7 @@ mod rows;
 mod serve;
 mod shard;
 mod signals;
+mod standby;
 mod start;
 mod start_dev;
 mod task_queue;
@@ -142,6 +143,9 @@ enum Command {
     /// Back up a cluster, and list, verify, prune and restore backups.
     #[command(subcommand, after_help = help::BACKUP)]
     Backup(backup::Command),
+    /// Inspect and promote a standby, which follows a cluster's backups at a second site.
+    #[command(subcommand, after_help = help::STANDBY)]
+    Standby(standby::Command),
     /// Migrate a namespace from Temporal while its applications run, or export it back.
     #[command(subcommand, after_help = help::MIGRATE)]
     Migrate(Box<migrate::Command>),
@@ -257,6 +261,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Visibility(command) => visibility::run(command),
         Command::Archive(command) => archive::run(command),
         Command::Backup(command) => backup::run(command),
+        Command::Standby(command) => standby::run(command),
         Command::Migrate(command) => migrate::run(*command),
         Command::Cert(command) => cert::run(command),
         Command::Config(command) => config::run(command),

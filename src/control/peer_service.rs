@@ -274,7 +274,9 @@ impl PeerService {
                 response::Kind::MigrationProxy(self.router.metadata().serve_migration_proxy(ask, deadline).await)
             }
             request::Kind::Join(join) => self.serve_join(from, join, deadline).await,
-            request::Kind::Promise(_) => response::Kind::Failed(unavailable("the node is in a cluster already")),
+            request::Kind::Promise(_) | request::Kind::Standby(_) => {
+                response::Kind::Failed(unavailable("the node is in a cluster already"))
+            }
             request::Kind::Status(status) => response::Kind::Status(self.control.serve_status(status)),
             request::Kind::DescribeQueue(describe) => response::Kind::Queue(self.queues.describe(describe)),
             request::Kind::DescribeLimits(describe) => response::Kind::Limits(self.queues.describe_limits(&describe)),

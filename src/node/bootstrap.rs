@@ -7,7 +7,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_proto::node::{BootstrapSettings, JoinReply, meta_call};
@@ -27,6 +28,7 @@ use super::joins::JoinHandler;
 use super::ports::Ports;
 use super::restore::first_start;
 use super::second_cluster::{self, Callers};
+use super::standby;
 
 /// Timeout of one attempt to commit the initial metadata.
 const INITIALIZE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,8 +82,13 @@ impl Startup {
 ///
 /// # Errors
 /// The identity file is unreadable, or missing on a plain restart; or joining or bootstrapping was rejected for good.
-pub(super) async fn identify(node: Newcomer<'_>, joins: &JoinHandler) -> anyhow::Result<Startup> {
-    if let Some(identity) = node.env.data_dir(node.config)?.identity()? {
+pub(super) async fn identify(
+    node: Newcomer<'_>,
+    joins: &JoinHandler,
+    dynamic: &DynamicConfig,
+) -> anyhow::Result<Startup> {
+    let dir = node.env.data_dir(node.config)?;
+    if let Some(identity) = dir.identity()? {
         if node.config.role != Role::Restart {
             tracing::info!(
                 node = identity.node_id,
@@ -91,6 +98,10 @@ pub(super) async fn identify(node: Newcomer<'_>, joins: &JoinHandler) -> anyhow:
         let members = unfinished_founding(&identity).map(|founding| founding.members.clone()).unwrap_or_default();
         return Ok(Startup { identity, is_new: false, members, authority: None });
     }
+    if let Some(source) = &node.config.standby_of {
+        return Box::pin(standby::run(node, source, joins, dynamic)).await;
+    }
+    ensure!(dir.standby()?.is_none(), dir.standby_error());
     let restored = first_start::begin(node.config, node.env).await?;
     let restored = restored.as_ref();
     match node.config.role {
@@ -100,10 +111,24 @@ pub(super) async fn identify(node: Newcomer<'_>, joins: &JoinHandler) -> anyhow:
             let alone = vec![first_start::candidate(String::new(), node.me, restored)];
             bootstrap(node, BootstrapSettings { expect: 1, shards, replication_factor }, alone, restored)
         }
-        Role::Join { .. } | Role::JoinOrBootstrap { .. } => match discovery::run(node, joins, restored).await? {
-            Found::Cluster(reply) => join(*reply, restored),
-            Found::Candidates(settings, candidates) => bootstrap(node, settings, candidates, restored),
-        },
+        Role::Join { .. } | Role::JoinOrBootstrap { .. } => discover(node, joins, dir.join_key()?, restored).await,
+    }
+}
+
+/// Joins the seeds' cluster, or creates one with them. `key` identifies this node to them. Dropping the future leaves
+/// the node in no cluster.
+///
+/// # Errors
+/// Joining or bootstrapping was rejected for good.
+pub(super) async fn discover(
+    node: Newcomer<'_>,
+    joins: &JoinHandler,
+    key: String,
+    restored: Option<&RestoredData>,
+) -> anyhow::Result<Startup> {
+    match discovery::run(node, joins, key, restored).await? {
+        Found::Cluster(reply) => join(*reply, restored),
+        Found::Candidates(settings, candidates) => bootstrap(node, settings, candidates, restored),
     }
 }
 

@@ -13,7 +13,7 @@ use bristlecone_base::config::Settings;
 use bristlecone_base::memory::Plan;
 use bristlecone_base::tls::TlsOptions;
 use bristlecone_base::traces::TraceOptions;
-use bristlecone_objects::Keys;
+use bristlecone_objects::{BlobUri, Keys};
 use bristlecone_proto::{FEATURE_LEVEL_MAX, FeatureLevels};
 
 use super::ConfigSource;
@@ -56,6 +56,8 @@ pub struct NodeConfig {
     pub internal_advertise: String,
     /// How the node gets its identity if the data directory is empty.
     pub role: Role,
+    /// Makes a node without an identity follow a backup, until it is promoted. `role` names the other such nodes.
+    pub standby_of: Option<StandbyOf>,
     /// The node behaves like a binary whose highest feature level is this one, and a new cluster starts at it. It is
     /// above [`FEATURE_LEVEL_MAX`] only in tests.
     pub feature_level_max: u32,
@@ -92,6 +94,15 @@ pub struct NodeConfig {
     pub is_embedded: bool,
     /// Where these settings came from. The node keeps checking that they would let it start again.
     pub source: Option<Arc<dyn ConfigSource>>,
+}
+
+/// The backups that a standby follows.
+#[derive(Debug, Clone)]
+pub struct StandbyOf {
+    /// The primary's backup destination.
+    pub uri: BlobUri,
+    /// The primary's id. With `None`, it is the only cluster there that has not been replaced.
+    pub cluster_id: Option<String>,
 }
 
 /// The initial state of the test service's clock.
@@ -190,6 +201,7 @@ impl NodeConfig {
             peer_tls: None,
             auth: AuthOptions::default(),
             backup_keys: None,
+            standby_of: None,
             advertise: String::new(),
             internal_advertise: String::new(),
             role: Role::Bootstrap { shards: 1, replication_factor: 1 },

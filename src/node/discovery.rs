@@ -69,10 +69,11 @@ pub(super) enum Found {
 pub(super) async fn run(
     node: Newcomer<'_>,
     joins: &JoinHandler,
+    key: String,
     restored: Option<&RestoredData>,
 ) -> anyhow::Result<Found> {
-    let applicant = Arc::new(Applicant::new(node, restored)?);
-    joins.set_applicant(Arc::clone(&applicant));
+    let applicant = Arc::new(Applicant::new(node, key, restored)?);
+    joins.set_applicant(&applicant);
     node.ports.report("asking the seeds for the cluster");
     let mut discovery =
         Discovery { node, applicant, started: Instant::now(), logged: None, silent_since: None, agreed_at: None };

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context;
+use bristlecone_api::grpc::unjoined::StandbySlot;
 use bristlecone_base::listen::FileBudget;
 use bristlecone_engine::routing::new_id;
 use bristlecone_migrate::temporal::{Dialer, SystemDialer};
@@ -48,6 +49,8 @@ pub struct Env {
     pub tuning: Option<Tuning>,
     /// Whether to serve the API on a port. If not, it is available only through [`super::Node::service`].
     pub api_port: bool,
+    /// Serves the calls of a standby that [`super::start()`] is running, even without an API port.
+    pub standby: StandbySlot,
     /// `None` if the store cannot be replaced, as in memory.
     pub(super) repairable: Option<Repairable>,
     /// Held while the process uses the data directory.
@@ -150,6 +153,7 @@ impl Env {
             tasks,
             tuning: None,
             api_port: true,
+            standby: StandbySlot::default(),
             repairable: None,
             _lock: None,
             stopping: watch::Sender::new(false),

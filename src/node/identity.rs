@@ -9,6 +9,8 @@
 //! peer-keys   like `identity`, with a record.Keyring; present if the node uses TLS between nodes
 //! restored    like `identity`, with a record.RestoredData; present from `backup restore` until the first start
 //! repair      like `identity`, with a record.Repair; present once the state store has needed a repair
+//! standby     like `identity`, with a backup.StandbyState; present until a standby's cluster has formed
+//! takeovers   like `identity`, with a backup.KnownTakeovers; present once the cluster has had a backup destination
 //! LOCK        held while a process uses the directory
 //! log.mark    how far `log/` is synced (`storage::log`)
 //! ```
@@ -28,6 +30,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use bristlecone_proto::backup::{KnownTakeovers, StandbyState};
 use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, Repair, RestoredData};
 use bristlecone_proto::{FeatureLevels, Message};
 use bristlecone_storage::log::{Log, is_log_file, sync_watermark_path};
@@ -49,6 +52,8 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 const PROMISE_FILE: &str = "promised";
 const REPAIR_FILE: &str = "repair";
 const RESTORED_FILE: &str = "restored";
+const STANDBY_FILE: &str = "standby";
+const TAKEOVERS_FILE: &str = "takeovers";
 /// The file with the node's secrets for TLS between nodes.
 pub const KEYRING_FILE: &str = "peer-keys";
 /// The files that mark a first start as in progress.
@@ -101,6 +106,11 @@ impl DataDir {
     /// Returns the directory of the state store.
     pub fn state(&self) -> PathBuf {
         self.dir.join("state")
+    }
+
+    /// Returns the directory of a standby's journal.
+    pub fn journal(&self) -> PathBuf {
+        self.dir.join("standby-journal")
     }
 
     /// Returns the files and directories with fixed names that the next start will need, of those that exist now.
@@ -235,7 +245,10 @@ impl DataDir {
         if self.identity()?.is_some() {
             return Ok(());
         }
-        if let Some(restored) = self.restored()? {
+        if self.standby()?.is_some() {
+            ensure!(*role != Role::Restart, self.standby_error());
+            self.discard_log()?;
+        } else if let Some(restored) = self.restored()? {
             self.prepare_restored(&restored, role)?;
         } else if self.is_in_first_start()? {
             self.discard_first_start()?;
@@ -287,13 +300,58 @@ impl DataDir {
     }
 
     fn read_restored(&self) -> anyhow::Result<Option<RestoredData>> {
-        // Another program's file of that name is no reason to fail.
-        let path = self.dir.join(RESTORED_FILE);
-        let is_file = matches!(self.vfs.file_type(&path)?, Some(FileType::File(_)));
-        if !is_file || read_head(&*self.vfs, &path, MAGIC.len())? != MAGIC {
-            return Ok(None);
-        }
-        self.read_record(RESTORED_FILE)
+        self.read_own_record(RESTORED_FILE)
+    }
+
+    /// Reads the state of a standby. Returns `None` if the directory is not a standby's.
+    ///
+    /// # Errors
+    /// The file is unreadable or corrupt.
+    pub fn standby(&self) -> anyhow::Result<Option<StandbyState>> {
+        self.read_own_record(STANDBY_FILE)
+    }
+
+    /// Replaces the state of a standby atomically.
+    ///
+    /// # Errors
+    /// An I/O error, or another program's file has that name.
+    pub fn write_standby(&self, state: &StandbyState) -> anyhow::Result<()> {
+        self.write_own_record(STANDBY_FILE, state)
+    }
+
+    /// Removes a standby's state and journal. Unless the directory has an identity, the next start discards its rows.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn remove_standby(&self) -> anyhow::Result<()> {
+        self.remove(&self.dir.join(STANDBY_FILE))?;
+        Ok(self.vfs.remove_dir_all(&self.journal())?)
+    }
+
+    /// Returns the error for a start that would misuse a standby's directory.
+    pub fn standby_error(&self) -> String {
+        format!(
+            "{} belongs to a standby: start it with --standby-of, and run `bristlecone standby promote` to create a \
+             cluster from it",
+            self.dir.display()
+        )
+    }
+
+    /// Reads the known takeover records.
+    ///
+    /// # Errors
+    /// The file is unreadable or corrupt.
+    pub fn takeovers(&self) -> anyhow::Result<KnownTakeovers> {
+        let advice = "cannot tell whether the cluster has been replaced; if it has not, delete that file";
+        Ok(self.read_own_record(TAKEOVERS_FILE).context(advice)?.unwrap_or_default())
+    }
+
+    /// Replaces the known takeover records atomically.
+    ///
+    /// # Errors
+    /// An I/O error, or another program's file has that name.
+    pub fn write_takeovers(&self, known: &KnownTakeovers) -> anyhow::Result<()> {
+        self.write_own_record(TAKEOVERS_FILE, known)
     }
 
     /// Marks the directory as the target of a restore, and discards what an interrupted restore or first start left.
@@ -408,6 +466,24 @@ impl DataDir {
         self.write_record(KEYRING_FILE, keyring)
     }
 
+    /// Like `read_record`, but another program's file of that name counts as missing.
+    fn read_own_record<M: Message + Default>(&self, name: &str) -> anyhow::Result<Option<M>> {
+        if self.is_own_record(name)? { self.read_record(name) } else { Ok(None) }
+    }
+
+    fn write_own_record(&self, name: &str, record: &impl Message) -> anyhow::Result<()> {
+        let path = self.dir.join(name);
+        let is_free = self.vfs.file_type(&path)?.is_none() || self.is_own_record(name)?;
+        ensure!(is_free, "{} was not created by a node: move it away", path.display());
+        self.write_record(name, record)
+    }
+
+    fn is_own_record(&self, name: &str) -> io::Result<bool> {
+        let path = self.dir.join(name);
+        let is_file = matches!(self.vfs.file_type(&path)?, Some(FileType::File(_)));
+        Ok(is_file && read_head(&*self.vfs, &path, MAGIC.len())? == MAGIC)
+    }
+
     fn read_record<M: Message + Default>(&self, name: &str) -> anyhow::Result<Option<M>> {
         let path = self.dir.join(name);
         let Some(bytes) = self.read(&path)? else { return Ok(None) };
@@ -435,6 +511,10 @@ impl DataDir {
             "{dir} holds a restored backup: use --bootstrap, or --bootstrap-expect with --join, to create a cluster \
              from it"
         );
+        self.discard_log()
+    }
+
+    fn discard_log(&self) -> anyhow::Result<()> {
         self.remove_own_files(&self.log(), is_log_file)?;
         self.remove(&sync_watermark_path(&self.log()))
     }

@@ -8,16 +8,17 @@
 //! forgotten its votes. Instead the old member is removed, once it has been silent for the delay that the new node asks
 //! for, and with the quorum checks of `cluster remove`.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bristlecone_api::auth::{Caller, Guard};
-use bristlecone_api::frontend::admin_service::{Admin, remove_replaced};
+use bristlecone_api::frontend::admin_service::{Admin, promoted_cluster, remove_replaced};
 use bristlecone_api::frontend::rpcs::routes::{self, Route};
 use bristlecone_control::peer_service::PeerHandler;
 use bristlecone_engine::metadata::feature_level::reported_by;
 use bristlecone_engine::metadata::{META_GROUP, Meta, MetaView};
 use bristlecone_machine::reply;
+use bristlecone_proto::backup::StandbyNode;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::join_reply::Conflict;
 use bristlecone_proto::node::{Done, JoinReply, JoinRequest, Notice, Request, Response, request, response};
@@ -27,32 +28,40 @@ use bristlecone_transport::{Handler, Lane, PeerIdentity, Peers};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::discovery::Applicant;
 use super::founding::default_name;
 use super::restore::first_start;
+use super::standby::Standby;
 
 /// A node that has not heard from a quorum for this long says so, instead of letting the request time out.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(2);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The handler of the internal port. It screens join requests, and passes everything else on.
+/// The handler of the internal port. It screens join requests and those of standbys, and passes all others on.
 #[derive(Debug, Clone)]
 pub(super) struct JoinHandler {
     inner: PeerHandler,
-    applicant: Arc<OnceLock<Arc<Applicant>>>,
+    applicant: Arc<Mutex<Weak<Applicant>>>,
+    standby: Arc<OnceLock<Weak<Standby>>>,
     gatekeeper: Arc<OnceLock<Gatekeeper>>,
 }
 
 impl JoinHandler {
     pub fn new(inner: PeerHandler) -> Self {
-        Self { inner, applicant: Arc::default(), gatekeeper: Arc::default() }
+        Self { inner, applicant: Arc::default(), standby: Arc::default(), gatekeeper: Arc::default() }
     }
 
-    /// Starts to respond as a node that is in no cluster.
-    pub fn set_applicant(&self, applicant: Arc<Applicant>) {
-        drop(self.applicant.set(applicant));
+    /// Responds as a node that is in no cluster, until the applicant is dropped.
+    pub fn set_applicant(&self, applicant: &Arc<Applicant>) {
+        *self.applicant.lock() = Arc::downgrade(applicant);
+    }
+
+    /// Responds as a standby, until that is dropped.
+    pub fn set_standby(&self, standby: &Arc<Standby>) {
+        drop(self.standby.set(Arc::downgrade(standby)));
     }
 
     /// Starts to respond as a member.
@@ -62,13 +71,21 @@ impl JoinHandler {
 
     /// Returns the response, or `None` to pass the request on.
     async fn screen(&self, request: &Request) -> Option<response::Kind> {
+        let applicant = self.applicant.lock().upgrade();
         match (request.kind.as_ref()?, self.gatekeeper.get()) {
             (request::Kind::Join(join), Some(gatekeeper)) => gatekeeper.screen(join).await,
-            (request::Kind::Join(_), None) => self.applicant.get()?.describe().await.map(response::Kind::Unjoined),
-            (request::Kind::Promise(promise), None) => match self.applicant.get()?.promise(promise.clone()).await {
+            (request::Kind::Join(_), None) => applicant?.describe().await.map(response::Kind::Unjoined),
+            (request::Kind::Promise(promise), None) => match applicant?.promise(promise.clone()).await {
                 Ok(_) => Some(response::Kind::Done(Done {})),
                 Err(reason) => Some(unavailable(reason)),
             },
+            (request::Kind::Standby(call), gatekeeper) => {
+                let reply = match gatekeeper {
+                    Some(gatekeeper) => gatekeeper.describe_promotion(),
+                    None => self.standby.get()?.upgrade()?.serve((**call).clone()).await,
+                };
+                Some(reply.map_or_else(unavailable, |node| response::Kind::Standby(Box::new(node))))
+            }
             _ => None,
         }
     }
@@ -76,7 +93,8 @@ impl JoinHandler {
 
 impl Handler for JoinHandler {
     fn request(&self, from: PeerIdentity, request: Request) -> BoxFuture<'static, Response> {
-        if !matches!(request.kind, Some(request::Kind::Join(_) | request::Kind::Promise(_))) {
+        if !matches!(request.kind, Some(request::Kind::Join(_) | request::Kind::Promise(_) | request::Kind::Standby(_)))
+        {
             return self.inner.request(from, request);
         }
         let this = self.clone();
@@ -121,6 +139,8 @@ impl Handler for JoinHandler {
 pub(super) struct Gatekeeper {
     me: u64,
     founding: Option<Founding>,
+    /// The reply to standbys until the cluster has formed, if a promotion creates it.
+    promotion: Option<StandbyNode>,
     meta: Meta,
     peers: Peers,
     admin: Admin,
@@ -128,8 +148,24 @@ pub(super) struct Gatekeeper {
 }
 
 impl Gatekeeper {
-    pub fn new(identity: &NodeIdentity, meta: Meta, peers: Peers, admin: Admin, guard: Arc<Guard>) -> Self {
-        Self { me: identity.node_id, founding: identity.founding.clone(), meta, peers, admin, guard }
+    pub fn new(
+        identity: &NodeIdentity,
+        promotion: Option<StandbyNode>,
+        meta: Meta,
+        peers: Peers,
+        admin: Admin,
+        guard: Arc<Guard>,
+    ) -> Self {
+        Self { me: identity.node_id, founding: identity.founding.clone(), promotion, meta, peers, admin, guard }
+    }
+
+    fn describe_promotion(&self) -> Result<StandbyNode, String> {
+        let view = self.meta.view();
+        if !view.is_initialized() {
+            return self.promotion.clone().ok_or_else(|| "it is joining a cluster".to_string());
+        }
+        let cluster = Some(promoted_cluster(&view).map_err(|rejection| rejection.message)?);
+        Ok(StandbyNode { cluster, ..StandbyNode::default() })
     }
 
     /// Returns the response, or `None` if the node may get an id from the metadata.

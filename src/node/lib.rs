@@ -38,8 +38,10 @@ mod restart_check;
 pub mod restore;
 mod second_cluster;
 pub mod server;
+mod standby;
 mod start;
 mod stop;
+mod takeover;
 mod token_keys;
 mod wiring;
 
@@ -53,7 +55,7 @@ use bristlecone_storage::vfs::RealVfs;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
-pub use config::{NodeConfig, RequestedNamespace, Role, TestService};
+pub use config::{NodeConfig, RequestedNamespace, Role, StandbyOf, TestService};
 pub use env::{Env, SystemEntropy, Tuning};
 pub use identity::DataDir;
 pub use peer_tls::{PeerCertificates, PeerTlsOptions};
@@ -117,10 +119,10 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
     let lock = Env::lock(&config)?;
     // If the check fails, opening the directory reports the error.
     let lacks = |name| config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join(name).try_exists(), Ok(false)));
-    let is_empty = lacks("identity") && lacks("restored");
+    let is_empty = lacks("identity") && lacks("restored") && lacks("standby");
     let disk = Disk::new(Arc::new(RealVfs), config.data_dir.as_deref());
     let mut has_room = disk.make_room_to_start();
-    let ports = Ports::open(&config, true, resources.health(), resources.tasks()).await?;
+    let ports = Ports::open(&config, true, resources.health(), Arc::default(), resources.tasks()).await?;
     if !has_room {
         tracing::error!("the disk is full; waiting for space");
         ports.report("waiting for space on its full disk");
@@ -144,7 +146,7 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
 /// removed node; if a port is in use; or if joining is rejected for good. Fails with [`Restart`] during a repair.
 pub fn start(config: NodeConfig, env: Env) -> BoxFuture<'static, anyhow::Result<Node>> {
     Box::pin(async move {
-        let ports = Ports::open(&config, env.api_port, Arc::default(), &env.tasks).await?;
+        let ports = Ports::open(&config, env.api_port, Arc::default(), Arc::clone(&env.standby), &env.tasks).await?;
         start_on(ports, config, env).await
     })
 }

@@ -76,6 +76,7 @@ pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: 
         .route("/metrics", access::guarded(metrics, guard))
         .route("/healthz", get(|| async { "ok" }))
         .route("/readyz", get(|State(health): State<Arc<Health>>| async move { ready(&health) }))
+        .route("/readyz/standby", get(|State(health): State<Arc<Health>>| async move { ready_or_standby(&health) }))
         .with_state(health);
     tasks.spawn_service("metrics server", server::accept_all(listener, routes, tasks.clone()));
     Ok(Collector { address, recorder })
@@ -91,6 +92,11 @@ fn ready(health: &Health) -> (StatusCode, String) {
         None => (StatusCode::OK, "ready".to_string()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
     }
+}
+
+/// Lets an orchestrator replace the nodes of a standby one at a time, although none of them serves clients.
+fn ready_or_standby(health: &Health) -> (StatusCode, String) {
+    if health.is_promotable() { (StatusCode::OK, "standby".to_string()) } else { ready(health) }
 }
 
 async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, tasks: Tasks) {
@@ -117,6 +123,8 @@ async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, t
         }
         replication.publish(&node, &status, &view);
         gauge!("cluster_held").set(if view.is_held() { 1.0 } else { 0.0 });
+        gauge!("cluster_replaced").set(u8::from(view.replaced_by().is_some()));
+        gauge!("takeovers_unwritten").set(view.backup.unwritten_takeovers.len() as f64);
         let quarantined: u64 = status.shards.iter().map(|shard| shard.quarantined_count).sum();
         gauge!("quarantined_workflows").set(quarantined as f64);
         gauge!("shards_unable_to_commit")

@@ -14,7 +14,7 @@ use bristlecone_api::auth::{BuiltinClaimMapper, ClaimMapper, Guard};
 use bristlecone_api::connection::{Options, Pools};
 use bristlecone_api::console::{ConsoleOptions, ConsolePort};
 use bristlecone_api::grpc::ApiService;
-use bristlecone_api::grpc::unjoined::{self, Seed, Unjoined};
+use bristlecone_api::grpc::unjoined::{self, Seed, StandbySlot, Unjoined};
 use bristlecone_api::http::HttpService;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::tls::{Listener, ServerTls};
@@ -44,6 +44,7 @@ pub(super) struct Ports {
     pub builtin_mapper: Option<Arc<BuiltinClaimMapper>>,
     /// The advertised address of the API.
     pub api_address: String,
+    pub standby: StandbySlot,
     listeners: Option<Listeners>,
     collector: Option<Collector>,
     seed: watch::Sender<Seed>,
@@ -70,6 +71,7 @@ impl Ports {
         config: &NodeConfig,
         has_api_port: bool,
         health: Arc<Health>,
+        standby: StandbySlot,
         tasks: &Tasks,
     ) -> anyhow::Result<Self> {
         config.log_exposure();
@@ -93,7 +95,12 @@ impl Ports {
         let (seed, waiting) = (watch::Sender::default(), Arc::new(Notify::new()));
         let (starting, started) = oneshot::channel();
         if let Some(listeners) = &listeners {
-            let node = Unjoined { health: Arc::clone(&health), guard: Arc::clone(&guard), seed: seed.clone() };
+            let node = Unjoined {
+                health: Arc::clone(&health),
+                guard: Arc::clone(&guard),
+                seed: seed.clone(),
+                standby: Arc::clone(&standby),
+            };
             tasks.spawn(serve_unjoined(listeners.share()?, node, Arc::clone(&waiting), started, tasks.clone()));
         }
         let api_address = advertised(&config.advertise, &listens.to_string());
@@ -102,6 +109,7 @@ impl Ports {
             guard,
             builtin_mapper,
             api_address,
+            standby,
             listeners,
             collector,
             seed,

@@ -32,7 +32,7 @@ use super::ports::{Listeners, Ports};
 use super::second_cluster::Callers;
 use super::{
     Env, Node, NodeConfig, Role, VERSION, bootstrap, copy_check, failure, feature_level, identity, metrics, namespaces,
-    peer_tls, reconciler, repair, restart_check, second_cluster, stop, token_keys, wiring,
+    peer_tls, reconciler, repair, restart_check, second_cluster, standby, stop, takeover, token_keys, wiring,
 };
 
 /// A node that its peers can reach, but that may not know its identity yet.
@@ -65,8 +65,12 @@ struct Identified {
 }
 
 pub(super) async fn run(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Node> {
+    let takeovers = takeover::find(&config, &env, &ports).await?;
     let node = listen(ports, config, env).await?;
     let member = identify(&node).await?;
+    for takeover in takeovers {
+        member.observer.add_takeover(takeover);
+    }
     node.ports.report("replaying the log");
     let raft = raft_env(&node, &member);
     let Reachable { config, env, ports, peers, server, .. } = &node;
@@ -136,7 +140,7 @@ async fn listen(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Re
 async fn identify(node: &Reachable) -> anyhow::Result<Identified> {
     let Reachable { config, env, ports, me, policy, peers, joins, node_tls, .. } = node;
     let newcomer = bootstrap::Newcomer { config, env, peers, ports, callers: &policy.callers, me };
-    let mut startup = bootstrap::identify(newcomer, joins).await?;
+    let mut startup = bootstrap::identify(newcomer, joins, &node.dynamic).await?;
     let levels = Arc::new(feature_level::NodeLevels::open(config, env, &startup.identity)?);
     drop(policy.levels.set(Arc::clone(&levels) as Arc<dyn LocalLevels>));
     node_tls.adopt(&startup).await?;
@@ -269,6 +273,7 @@ fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::
         groups,
         peers: peers.clone(),
         view: member.observer.watch(),
+        observer: Arc::clone(&member.observer),
         fatal: fatal_sender.clone(),
     }
 }
@@ -287,7 +292,9 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
     node_tls.follow(meta, &seeds);
     let (peers, guard) = (reconciler.peers.clone(), Arc::clone(&ports.guard));
-    joins.set_gatekeeper(Gatekeeper::new(&identity, meta.clone(), peers, admin, guard));
+    let promotion = standby::while_forming(&config, &env, &me)?;
+    joins.set_gatekeeper(Gatekeeper::new(&identity, promotion, meta.clone(), peers, admin, guard));
+    env.tasks.spawn(takeover::keep_saved(env.data_dir(&config)?, env.clone(), meta.watch()));
     env.tasks.spawn(token_keys::follow(frontend.tokens().clone(), meta.watch(), Arc::clone(&env.clock)));
     server.set_service(peer_service);
     env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));
@@ -298,6 +305,7 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
         error = failure(&mut fatal, &env) => return Err(error.into()),
         founded = bootstrap::finish_founding(&ports, meta, &levels, &identity) => founded?,
     }
+    standby::finish(&config, &env)?;
     let (listeners, collector) = ports.finish_startup();
     let http_address = listeners.as_ref().and_then(Listeners::http_address);
     let console_address = listeners.as_ref().and_then(Listeners::console_address);

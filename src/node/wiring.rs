@@ -19,7 +19,7 @@ use bristlecone_control::doctor::{Diagnoser, Inspector};
 use bristlecone_control::node::{ClusterControl, NodeInfo, Sensors};
 use bristlecone_control::peer_service::PeerService;
 use bristlecone_engine::matching::{Queues, WorkerRegistry};
-use bristlecone_engine::metadata::{META_GROUP, Meta, MetaActor, MetaView};
+use bristlecone_engine::metadata::{META_GROUP, Meta, MetaActor, MetaObserver, MetaView};
 use bristlecone_engine::migration::MigrationScanner;
 use bristlecone_engine::routing::{
     HistoryClient, LocalStore, NamespaceData, Router, ShardSender, TaskDispatcher, VisibilityClient, WorkflowClient,
@@ -60,6 +60,7 @@ pub(super) struct Foundation {
     pub groups: Groups,
     pub peers: Peers,
     pub view: watch::Receiver<Arc<MetaView>>,
+    pub observer: Arc<MetaObserver>,
     /// Receives the reason when the node has to stop.
     pub fatal: mpsc::UnboundedSender<FatalError>,
 }
@@ -239,6 +240,7 @@ fn backup_agent(config: &NodeConfig, env: &Env, base: &Foundation, clients: &Cli
         store: clients.store.clone(),
         blobs: env.blobs.clone(),
         keys: config.backup_keys.clone(),
+        observer: base.observer.clone(),
         memory: base.memory.clone(),
         disk: base.sensors.disk.clone(),
         dynamic: base.dynamic.clone(),

@@ -336,6 +336,7 @@ async fn run_request(
                 request::Kind::Join(_)
                     | request::Kind::FetchAuthority(_)
                     | request::Kind::Promise(_)
+                    | request::Kind::Standby(_)
                     | request::Kind::Status(_)
             )
         )

@@ -117,6 +117,12 @@ bugs! {
     PrunedWithoutReadBack,
     /// A restore applies an entry to a chunk that already reflects it.
     EntryReplayedTwice,
+    /// A standby drops the entries that the chunks of a newer base cover, although it has not loaded those.
+    StandbySkipsEntries,
+    /// A standby applies part of a point whose download fails, and can then be promoted.
+    PromotedBetweenPoints,
+    /// A node serves after a start before it has looked for a takeover record.
+    TakeoverUncheckedAtStart,
     /// A restored cluster accepts a workflow task token that the original cluster issued.
     LostTimelineAccepted,
     /// A hold is acknowledged before every shard has confirmed it.

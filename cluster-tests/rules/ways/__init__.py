@@ -28,7 +28,7 @@ WAYS |= {
 NOT_WAYS = {
     "changes the state of a namespace, which is a column": """
         RegisterNamespace DeprecateNamespace DeleteNamespace SoftDeleteNamespace RestoreNamespace UndeleteNamespace
-        RecreateNamespace CutOverMigration AbortMigration ExportNamespace HoldCluster ResumeCluster""",
+        RecreateNamespace CutOverMigration AbortMigration ExportNamespace HoldCluster ResumeCluster PromoteStandby""",
     "changes a setting, which a run reads in a step of another way": """
         UpdateNamespace AddSearchAttributes RemoveSearchAttributes CreateWorkflowRule DeleteWorkflowRule
         UpdateTaskQueueConfig SetConcurrencyLimit UnsetConcurrencyLimit CreateNexusEndpoint UpdateNexusEndpoint

@@ -2,6 +2,7 @@
 
 `bank.py ADDRESS` runs the worker. `bank.py ADDRESS ACCOUNT...` runs the clients: each line on standard input is a
 command, which is answered with `ok`. No workflow ignores duplicates, so a lost or repeated message changes the total.
+The accounts whose ids begin with `go-` are run by sdk/go/accounts.
 """
 
 import asyncio
@@ -129,14 +130,23 @@ class Bank:
     async def open(self) -> None:
         """Opens the accounts, and starts sending payments."""
         policy = WorkflowIDConflictPolicy.USE_EXISTING
-        options = {"task_queue": QUEUE, "task_timeout": TASK_TIMEOUT, "id_conflict_policy": policy}
+        options = {"task_timeout": TASK_TIMEOUT, "id_conflict_policy": policy}
         for account in self.accounts:
+            options["task_queue"] = "bank-go" if account.startswith("go-") else QUEUE
             await retry(lambda a=account: self.client.start_workflow(Account.run, id=a, **options))
         self.senders = [asyncio.create_task(self.send()) for _ in range(SENDERS)]
 
+    async def connect(self, address: str) -> None:
+        """Sends later calls to another cluster."""
+        self.client = await Client.connect(address)
+        # The earlier senders may be retrying at the old address.
+        if self.senders:
+            await self.stop()
+            await self.open()
+
     async def send(self) -> None:
         # The SDK reports a cancelled update as an ordinary error, so cancellation alone would not end this loop.
-        while self.senders:
+        while asyncio.current_task() in self.senders:
             number = next(self.numbers)
             source, to = random.sample(self.accounts, 2)
             account, began = self.client.get_workflow_handle(source), time.time_ns()
@@ -186,9 +196,9 @@ async def main(address: str, *accounts: str) -> None:
         runner = UnsandboxedWorkflowRunner()
         return await Worker(client, task_queue=QUEUE, workflows=[Account, Transfer], workflow_runner=runner).run()
     bank = Bank(client, list(accounts))
-    commands = {"open": bank.open, "wait": bank.wait, "stop": bank.stop, "audit": bank.audit}
+    commands = {"open": bank.open, "connect": bank.connect, "wait": bank.wait, "stop": bank.stop, "audit": bank.audit}
     while words := (await asyncio.to_thread(sys.stdin.readline)).split():
-        await commands[words[0]](*map(int, words[1:]))
+        await commands[words[0]](*(int(word) if word.isdigit() else word for word in words[1:]))
         print("reply: ok", flush=True)
 
 

@@ -99,7 +99,8 @@ pub async fn restore_cluster(world: &World, repository: &Repository, point: &Poi
     Ok(())
 }
 
-async fn restore_machine(
+/// Restores a point on one machine.
+pub async fn restore_machine(
     machine: &SimNode,
     repository: &Repository,
     plan: &RestorePlan,

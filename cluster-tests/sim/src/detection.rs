@@ -63,6 +63,8 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
             &["restore"]
         }
         Bug::PrunedWithoutReadBack => &["restore"],
+        Bug::StandbySkipsEntries | Bug::PromotedBetweenPoints => &["standby"],
+        Bug::TakeoverUncheckedAtStart => &["takeover"],
         Bug::HoldNotFenced | Bug::HeldShardAcceptsWrites => &["holds"],
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["repair"],
         Bug::CallsForgotten | Bug::CallbackTimeoutIgnored => &["callbacks"],

@@ -40,6 +40,7 @@ pub mod scenarios;
 mod schedules;
 mod script;
 mod splits;
+mod standby;
 mod store_files;
 mod temporal;
 mod tenants;

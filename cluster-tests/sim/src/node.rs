@@ -11,9 +11,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_api::grpc::ApiService;
+use bristlecone_api::grpc::unjoined::{StandbyService, StandbySlot};
 use bristlecone_base::config::{DeploymentSettings, GraceSettings, QuotaSettings, Settings};
 use bristlecone_machine::context::CallbackAddress;
-use bristlecone_node::{Ending, Env, Internals, NodeConfig, Restart, Role, Tuning};
+use bristlecone_node::{Ending, Env, Internals, NodeConfig, Restart, Role, StandbyOf, Tuning};
 use bristlecone_objects::Stores;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_raft::RaftConfig;
@@ -64,6 +65,8 @@ pub struct SimNode {
     pub wiretap: OnceLock<Wiretap>,
     /// Replaces the usual role, in which machine 1 bootstraps and the others join.
     pub role: Mutex<Option<Role>>,
+    /// Makes the machine a standby.
+    pub standby_of: OnceLock<StandbyOf>,
     store: Mutex<Arc<ModelStore>>,
     /// The store that a repair is building.
     pub(crate) replacement: Mutex<Option<Arc<ModelStore>>>,
@@ -77,6 +80,7 @@ struct State {
     id: Option<u64>,
     tasks: Option<Tasks>,
     up: Option<Running>,
+    standby: StandbySlot,
     /// A node that is shutting down gracefully, and whether it has closed its API.
     draining: Option<(Running, watch::Receiver<bool>)>,
     stopping: Option<tokio::sync::oneshot::Sender<()>>,
@@ -123,6 +127,7 @@ impl SimNode {
             installed_level,
             wiretap: OnceLock::new(),
             role: Mutex::default(),
+            standby_of: OnceLock::new(),
             store,
             replacement: Mutex::default(),
             state,
@@ -147,6 +152,18 @@ impl SimNode {
 
     pub fn up(&self) -> Option<Running> {
         self.state.lock().up.clone()
+    }
+
+    /// Calls the node in its own process. Returns `None` if it is no standby, or crashes meanwhile.
+    pub async fn call_standby<F>(&self, call: impl FnOnce(Arc<dyn StandbyService>) -> F) -> Option<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let (tasks, standby) = {
+            let state = self.state.lock();
+            (state.tasks.clone()?, state.standby.get()?.upgrade()?)
+        };
+        tasks.spawn_joined(call(standby)).await.ok()
     }
 
     pub fn is_ready(&self) -> bool {
@@ -236,7 +253,7 @@ impl SimNode {
         // A disk without an identity or restored rows gets an empty state store. If the disk has no power, `exists`
         // returns an error and the store is kept.
         let lacks = |file: &str| matches!(self.disk.exists(&Path::new(DATA).join(file)), Ok(false));
-        if lacks("identity") && lacks("restored") {
+        if lacks("identity") && lacks("restored") && lacks("standby") {
             *self.store.lock() = Arc::new(Self::fresh_store(&self.disk));
         }
         let entropy = Rng::of(options.seed, &format!("node {} start {starts}", self.number));
@@ -259,6 +276,7 @@ impl SimNode {
             env.temporal = Arc::clone(temporal);
         }
         env.api_port = false;
+        self.state.lock().standby = Arc::clone(&env.standby);
         let config = self.config(options, seeds);
         let this = Arc::clone(self);
         let closed = env.stopping();
@@ -436,6 +454,7 @@ impl SimNode {
             internal_listen: address(7234),
             locality: super::zones::locality(options.topology, self),
             role: self.role.lock().clone().unwrap_or(role),
+            standby_of: self.standby_of.get().cloned(),
             replace_after: Some(Duration::from_secs(3)),
             settings: Settings { core: limits, deployments, repair, outbound, grace, quotas, ..usual.settings.clone() },
             shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),

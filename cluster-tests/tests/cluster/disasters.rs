@@ -1,9 +1,10 @@
-//! Disaster recovery, by running the commands in docs/operate/disaster-recovery.md.
+//! Disaster recovery, by running the commands in docs/operate/disaster-recovery.md and standby.md.
 
 mod drill;
 mod lost_quorum;
 mod partial_loss;
 mod planned;
+mod standby;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
@@ -73,10 +74,8 @@ impl Operator {
         let binary = server_binary().canonicalize().expect("the binary exists");
         std::os::unix::fs::symlink(binary, programs.join("bristlecone")).expect("writable");
         let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
-        let seeds: Vec<String> =
-            cluster.numbers().into_iter().map(|number| cluster.node(number).location.internal.clone()).collect();
         let mut operator = Self { variables: BTreeMap::new() };
-        operator.set("PATH", path).set("SEEDS", seeds.join(",")).set("TEMPORAL_ADDRESS", cluster.address(1));
+        operator.set("PATH", path).set("SEEDS", seeds(cluster)).set("TEMPORAL_ADDRESS", cluster.address(1));
         operator
     }
 
@@ -114,7 +113,7 @@ impl Operator {
         let mut command = self.shell(&format!("exec {}", step.script));
         command.env("BRISTLECONE_NODE_NAME", &node.name).env("BRISTLECONE_LISTEN", &node.location.api);
         command.env("BRISTLECONE_INTERNAL_LISTEN", &node.location.internal);
-        command.env("BRISTLECONE_SET", "bristlecone.resumeGracePeriod=2s");
+        command.env("BRISTLECONE_SET", "bristlecone.resumeGracePeriod=2s,bristlecone.backupPointInterval=1s");
         node.set_data_dir(self.variables["NEW"].clone().into());
         node.start_command(command, |_| {}).expect("bash runs");
     }
@@ -125,7 +124,16 @@ impl Operator {
         }
     }
 
-    async fn resume(&self) {
+    /// Repeats a command until it succeeds, and returns a string of its JSON output.
+    async fn read(&self, command: &str, pointer: &str) -> String {
+        let output = wait_output(|| self.output(&format!("bristlecone {command} --output json")), command, "").await;
+        let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        json.pointer(pointer).and_then(|value| value.as_str()).expect("a string").to_owned()
+    }
+
+    async fn resume(&mut self) {
+        let old = self.read("cluster status --allow-too-few-nodes", "/restored_from/cluster_id").await;
+        self.set("OLD_ID", old);
         for step in section::<2>("Resume") {
             self.repeat(&step).await;
         }
@@ -146,4 +154,8 @@ impl Step {
 /// Returns a path that is removed with the cluster.
 fn scratch(cluster: &mut Cluster, name: &str) -> PathBuf {
     cluster.node(1).dir.with_file_name(name)
+}
+
+fn seeds(cluster: &mut Cluster) -> String {
+    Vec::from_iter(cluster.numbers().into_iter().map(|number| cluster.node(number).location.internal.clone())).join(",")
 }

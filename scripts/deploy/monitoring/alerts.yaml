@@ -136,6 +136,7 @@ groups:
         expr: |
           bristlecone_build_info{job=~".*bristlecone.*"}
           unless on (job, instance) node_ready{job=~".*bristlecone.*"} == 1
+          unless on (job, instance) standby_promotable{job=~".*bristlecone.*"}
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -435,6 +436,74 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} had to repair its store."
           runbook_url: docs/operate/runbook.md#bristleconenoderepaired
+
+      # --- Standby and takeover
+
+      - alert: BristleconeStandbyBehind
+        expr: standby_lag_seconds{job=~".*bristlecone.*"} > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby node {{ $labels.instance }} is more than a minute behind the backup."
+          runbook_url: docs/operate/runbook.md#bristleconestandbybehind
+
+      - alert: BristleconeStandbyBackupOld
+        expr: min by (job) (standby_backup_age_seconds{job=~".*bristlecone.*"} > 0) > 420
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The standby has seen no new restore point for over seven minutes.
+          runbook_url: docs/operate/runbook.md#bristleconestandbybackupold
+
+      - alert: BristleconeStandbyFailing
+        expr: standby_failing{job=~".*bristlecone.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby node {{ $labels.instance }} cannot follow the backup."
+          runbook_url: docs/operate/runbook.md#bristleconestandbyfailing
+
+      - alert: BristleconeStandbyNodeUnusable
+        expr: |
+          standby_promotable{job=~".*bristlecone.*"} == 0
+          or (up{job=~".*bristlecone.*"} == 0 and on (job) standby_promotable{job=~".*bristlecone.*"})
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby node {{ $labels.instance }} is down, or has no restore point."
+          runbook_url: docs/operate/runbook.md#bristleconestandbynodeunusable
+
+      - alert: BristleconePromotionUnfinished
+        expr: max by (job) (standby_promoting{job=~".*bristlecone.*"}) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A promotion of the standby has begun, but has not finished.
+          runbook_url: docs/operate/runbook.md#bristleconepromotionunfinished
+
+      - alert: BristleconeReplaced
+        expr: max by (job) (cluster_replaced{job=~".*bristlecone.*"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Another cluster has taken over, so this one runs no workflows.
+          runbook_url: docs/operate/runbook.md#bristleconereplaced
+
+      - alert: BristleconeTakeoverUnrecorded
+        expr: max by (job) (takeovers_unwritten{job=~".*bristlecone.*"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The takeover record cannot be stored, so the old cluster may run again.
+          runbook_url: docs/operate/runbook.md#bristleconetakeoverunrecorded
+
+      - alert: BristleconeTakeoverCheckFailing
+        expr: min by (job) (takeover_check_failing{job=~".*bristlecone.*"}) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: No node can look for a takeover record.
+          runbook_url: docs/operate/runbook.md#bristleconetakeovercheckfailing
 
       # --- Certificates, configuration and audit
 

@@ -33,7 +33,8 @@ pub(super) async fn check(frontend: &Frontend, while_held: WhileHeld, call: &Cal
     if while_held == WhileHeld::Waits && frontend.meta().hold() == Some(HoldKind::Operator) {
         return Ok(());
     }
-    frontend.metadata().catch_up().await?;
+    // A replaced cluster gives that reason even if its metadata has no quorum.
+    frontend.metadata().catch_up().await.or_else(|error| frontend.meta().replaced_by().map(drop).ok_or(error))?;
     if !is_cli && while_held == WhileHeld::Waits {
         let left = call.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let wait = left.map_or(WORKER_WAIT_MAX, |left| WORKER_WAIT_MAX.min(left / 2));

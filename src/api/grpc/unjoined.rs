@@ -1,17 +1,23 @@
 //! The API port of a node that has not finished starting, typically because it has not joined a cluster yet.
 //!
 //! # Contract
-//! Health checks get `NOT_SERVING`. `JoinNode` is authorized, and served if the node is waiting for a seed. Every other
-//! call fails with `UNAVAILABLE` and the reason that `/readyz` gives to any caller.
+//! Health checks get `NOT_SERVING`. `JoinNode` is served if the node is waiting for a seed, and `StandbyStatus` and
+//! `PromoteStandby` if it is a standby. Those are authorized. Every other call fails with `UNAVAILABLE` and the reason
+//! that `/readyz` gives to any caller.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use bristlecone_base::listen::host_of;
 use bristlecone_base::memory::{Budget, Plan};
 use bristlecone_base::node_health::Health;
 use bristlecone_base::tls::Listener;
-use bristlecone_proto::admin::{JoinNodeRequest, JoinNodeResponse};
+use bristlecone_proto::Message;
+use bristlecone_proto::admin::{
+    JoinNodeRequest, JoinNodeResponse, PromoteStandbyRequest, PromoteStandbyResponse, StandbyStatusRequest,
+    StandbyStatusResponse,
+};
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::grpc::MessageCodec;
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
@@ -45,15 +51,32 @@ pub enum Seed {
     Given(String),
 }
 
+/// The calls that a standby serves.
+pub trait StandbyService: Send + Sync {
+    /// Serves `StandbyStatus`.
+    fn status(self: Arc<Self>) -> BoxFuture<'static, StandbyStatusResponse>;
+
+    /// Serves `PromoteStandby`, and returns what the promotion is waiting for.
+    fn promote(self: Arc<Self>, request: PromoteStandbyRequest) -> BoxFuture<'static, Result<String, Rejection>>;
+}
+
+/// Refers to the node's standby, for as long as it is one.
+pub type StandbySlot = Arc<OnceLock<Weak<dyn StandbyService>>>;
+
+/// The fields of a request for the audit log.
+type AuditIds = Vec<(&'static str, String)>;
+
 /// The services of a starting node.
 #[derive(Debug, Clone)]
 pub struct Unjoined {
     /// Holds the reason why the node is not ready.
     pub health: Arc<Health>,
-    /// Authorizes and records `JoinNode`.
+    /// Authorizes and records the calls.
     pub guard: Arc<Guard>,
     /// Receives the seed from `JoinNode`.
     pub seed: watch::Sender<Seed>,
+    /// Serves the calls of a standby.
+    pub standby: StandbySlot,
 }
 
 /// Serves on `listener` until `shutdown` completes, and then sends GOAWAY, so that clients reconnect.
@@ -65,7 +88,8 @@ pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: 
     let health = HealthServer::new(HealthService::from_health_reporter(reporter));
     // The node's own memory budget does not exist yet.
     let uploads = Arc::new(Uploads::new(Budget::new(Plan::development()).uploads.clone()));
-    let join = rpcs::all().find(|rpc| rpc.name == JoinNodeRequest::RPC).map(Rpc::method).expect("it has a row");
+    let [join, describe, promote] = [JoinNodeRequest::RPC, StandbyStatusRequest::RPC, PromoteStandbyRequest::RPC]
+        .map(|name| rpcs::all().find(|rpc| rpc.name == name).map(Rpc::method).expect("it has a row"));
     let handler: Handler = Arc::new(move |request: http::Request<Body>| {
         let (node, health, uploads) = (node.clone(), health.clone(), Arc::clone(&uploads));
         let respond = async move {
@@ -75,7 +99,17 @@ pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: 
                     let Ok(response) = health.oneshot(request).await;
                     Ok(response)
                 }
-                path if path == join.path() => Ok(node.serve_join_node(join, &uploads, request).await),
+                path if path == join.path() => {
+                    let ids = |request: &JoinNodeRequest| vec![("seed", request.seed.clone())];
+                    let handle = |node: Unjoined, request| std::future::ready(node.join_node(request));
+                    Ok(node.serve_call(join, &uploads, request, ids, handle).await)
+                }
+                path if path == describe.path() => {
+                    Ok(node.serve_call(describe, &uploads, request, |_| Vec::new(), Unjoined::standby_status).await)
+                }
+                path if path == promote.path() => {
+                    Ok(node.serve_call(promote, &uploads, request, promotion_ids, Unjoined::promote_standby).await)
+                }
                 _ => Err(Status::unavailable(node.reason())),
             }
         };
@@ -90,23 +124,30 @@ impl Unjoined {
         self.health.unready_reason().unwrap_or_else(|| "the node has just started; retry".to_string())
     }
 
-    async fn serve_join_node(
+    async fn serve_call<Q, A, F>(
         self,
         method: Method,
         uploads: &Uploads,
         request: http::Request<Body>,
-    ) -> http::Response<Body> {
+        ids: fn(&Q) -> AuditIds,
+        handle: fn(Self, Q) -> F,
+    ) -> http::Response<Body>
+    where
+        Q: Message + Default + Send + Sync + 'static,
+        A: Message + Send + 'static,
+        F: Future<Output = Result<A, Status>>,
+    {
         let guard = Arc::clone(&self.guard);
-        let handler = service_fn(move |request: Request<JoinNodeRequest>| {
+        let handler = service_fn(move |request: Request<Q>| {
             let node = self.clone();
             async move {
                 if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
-                    caller.begin("", vec![("seed", request.get_ref().seed.clone())]).await.map_err(status::of)?;
+                    caller.begin("", ids(request.get_ref())).await.map_err(status::of)?;
                 }
-                node.join_node(request.into_inner())
+                handle(node, request.into_inner()).await.map(Response::new)
             }
         });
-        let mut grpc = tonic::server::Grpc::new(MessageCodec::<JoinNodeResponse, JoinNodeRequest>::default());
+        let mut grpc = tonic::server::Grpc::new(MessageCodec::<A, Q>::default());
         let serve = |request| async move {
             match upload::receive_plain(uploads, request, GUEST_REQUEST_BYTES_MAX).await {
                 Ok(request) => grpc.unary(handler, request).await,
@@ -116,7 +157,7 @@ impl Unjoined {
         access::guarded(&guard, method, request, serve).await
     }
 
-    fn join_node(&self, JoinNodeRequest { seed, .. }: JoinNodeRequest) -> Result<Response<JoinNodeResponse>, Status> {
+    fn join_node(&self, JoinNodeRequest { seed, .. }: JoinNodeRequest) -> Result<JoinNodeResponse, Status> {
         if host_of(&seed).is_none() {
             return Err(Status::invalid_argument(format!("{seed:?} is not HOST:PORT")));
         }
@@ -125,8 +166,29 @@ impl Unjoined {
         }
         self.seed.send_replace(Seed::Given(seed));
         // The node id is assigned during the join. `ClusterStatus` on the same address returns it afterward.
-        Ok(Response::new(JoinNodeResponse { node_id: 0 }))
+        Ok(JoinNodeResponse { node_id: 0 })
     }
+
+    async fn standby_status(self, _: StandbyStatusRequest) -> Result<StandbyStatusResponse, Status> {
+        Ok(self.standby()?.status().await)
+    }
+
+    async fn promote_standby(self, request: PromoteStandbyRequest) -> Result<PromoteStandbyResponse, Status> {
+        let waiting_for = self.standby()?.promote(request).await.map_err(status::of)?;
+        Ok(PromoteStandbyResponse { cluster: None, waiting_for })
+    }
+
+    fn standby(&self) -> Result<Arc<dyn StandbyService>, Status> {
+        self.standby.get().and_then(Weak::upgrade).ok_or_else(|| Status::unavailable(self.reason()))
+    }
+}
+
+fn promotion_ids(PromoteStandbyRequest { point_id, is_switchover, is_clone }: &PromoteStandbyRequest) -> AuditIds {
+    vec![
+        ("point_id", point_id.clone()),
+        ("is_switchover", is_switchover.to_string()),
+        ("is_clone", is_clone.to_string()),
+    ]
 }
 
 #[cfg(test)]
@@ -159,7 +221,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
         let listener = Listener { socket: listener, tls: None };
-        let node = Unjoined { health: Arc::default(), guard: Arc::default(), seed: watch::Sender::default() };
+        let node = Unjoined {
+            health: Arc::default(),
+            guard: Arc::default(),
+            seed: watch::Sender::default(),
+            standby: Arc::default(),
+        };
         let caller = async {
             let mut admin = AdminServiceClient::connect(format!("http://{address}")).await.expect("listening");
             let status = admin.cluster_status(ClusterStatusRequest::default()).await.expect_err("no member");

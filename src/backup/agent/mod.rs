@@ -8,6 +8,7 @@
 //! | `destination.rs` | Checks a destination from every member |
 //! | `flush.rs` | Has a last restore point stored when this node stops |
 //! | `status.rs` | Collects the members' reports, and derives warnings |
+//! | `takeover.rs` | Finds out that the cluster has been replaced, and records its own takeovers |
 //!
 //! # Contract
 //! Every call may be repeated or abandoned. Objects are encrypted with the key that the metadata names, and a node that
@@ -18,6 +19,7 @@ mod flush;
 mod positions;
 mod retention;
 mod status;
+mod takeover;
 mod uploads;
 
 use std::sync::Arc;
@@ -39,7 +41,7 @@ pub use self::status::{
 use bristlecone_base::config::{BackupSettings, DynamicConfig};
 use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::Disk;
-use bristlecone_engine::metadata::{Meta, group_name};
+use bristlecone_engine::metadata::{Meta, MetaObserver, group_name};
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_engine::routing::{LocalStore, Result};
 use bristlecone_objects::{BlobUri, Keys, Store, Stores};
@@ -55,6 +57,8 @@ pub struct BackupContext {
     pub me: u64,
     /// The cluster metadata.
     pub meta: Meta,
+    /// Adds takeover records to this node's view of the metadata.
+    pub observer: Arc<MetaObserver>,
     /// This node's replicas.
     pub groups: Groups,
     /// The connections to other nodes.
@@ -152,6 +156,15 @@ impl BackupAgent {
         Ok(Repository::new(&root, &meta.view().cluster.cluster_id, keys, tasks.clone(), Arc::clone(entropy)))
     }
 
+    /// Opens another cluster's backups, with all of this node's keys.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if the store cannot be opened.
+    pub fn repository_of(&self, cluster_id: &str, uri: &str) -> Result<Repository> {
+        let BackupContext { keys, tasks, entropy, .. } = &self.ctx;
+        Ok(Repository::new(&self.open_store(uri)?, cluster_id, keys.clone(), tasks.clone(), Arc::clone(entropy)))
+    }
+
     /// Serves a call from another node.
     pub fn serve(&self, call: Call) -> BoxFuture<'_, response::Kind> {
         Box::pin(async move {
@@ -177,6 +190,7 @@ impl BackupAgent {
                 reply.report = Some(self.report());
             }
             call::Kind::Flush(_) => self.serve_flush().await?,
+            call::Kind::Replaced(takeover) => self.ctx.observer.add_takeover(takeover),
             call::Kind::Describe(_) => reply.report = Some(self.report()),
         }
         Ok(reply)

@@ -81,6 +81,8 @@ pub(super) struct Cut {
     pub run: Option<u64>,
     /// The cut only repeats the previous one at a later time.
     pub is_repeat: bool,
+    /// As in `Point`.
+    pub read_only_since: Option<UnixNanos>,
 }
 
 /// The newest cut, which is either stored or waiting.
@@ -573,7 +575,7 @@ impl Catalog {
     /// Queues the newest cut again, if it is known to be valid for at least `nanos` longer.
     fn repeat_newest(&mut self, nanos: UnixNanos) {
         if let Some(newest) = self.newest.as_mut().filter(|newest| newest.idle_until - newest.cut.time >= nanos) {
-            newest.cut = Cut { time: newest.idle_until, groups: newest.cut.groups.clone(), run: None, is_repeat: true };
+            newest.cut = Cut { time: newest.idle_until, run: None, is_repeat: true, ..newest.cut.clone() };
             let repeat = newest.cut.clone();
             self.queue(repeat);
         }
@@ -619,7 +621,7 @@ mod tests {
     }
 
     fn cut(index: u64, seconds: i64) -> Cut {
-        Cut { time: seconds * SECOND, groups: at(index), run: None, is_repeat: false }
+        Cut { time: seconds * SECOND, groups: at(index), run: None, is_repeat: false, read_only_since: None }
     }
 
     /// Uploads a base whose only chunk is at the index `chunk`.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::is_continuous;
-use bristlecone_machine::time::duration;
+use bristlecone_machine::time::{duration, nanos};
 use bristlecone_proto::backup::{CloseGates, OpenGates, State, call};
 use bristlecone_raft::{RoundTrip, Wait};
 use bristlecone_storage::planted;
@@ -114,14 +114,16 @@ impl Session<'_> {
                 limit.as_millis()
             ));
         }
-        let meta_changes = self.meta_changes();
+        let (meta_changes, hold) = (self.meta_changes(), self.read_only_since());
         let closed = self.close_all(&reports, limit).await;
         let (time, groups) = closed.inspect_err(|_| misses.failed_pauses = misses.failed_pauses.saturating_add(1))?;
         misses.note_cut(took, limit);
         if check_slots(groups.values()).is_err() {
             return Ok(Round::Repeat);
         }
-        self.update(|catalog| catalog.add_cut(Cut { time, groups, run, is_repeat: false }, meta_changes));
+        let read_only_since = hold.filter(|_| self.read_only_since() == hold);
+        let cut = Cut { time, groups, run, is_repeat: false, read_only_since };
+        self.update(|catalog| catalog.add_cut(cut, meta_changes));
         Ok(Round::Done)
     }
 
@@ -182,6 +184,11 @@ impl Session<'_> {
     fn meta_changes(&self) -> u64 {
         let view = self.agent.context().meta.view();
         view.index.wrapping_sub(view.backup.revision)
+    }
+
+    /// Identifies the read-only hold that every shard enforces, if there is one.
+    fn read_only_since(&self) -> Option<UnixNanos> {
+        self.agent.context().meta.view().cluster.hold.filter(|hold| hold.is_fenced)?.since.as_ref().map(nanos)
     }
 
     /// Returns a time at which all groups were paused, and their positions at that time.

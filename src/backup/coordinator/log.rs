@@ -147,6 +147,7 @@ impl Session<'_> {
             groups: cut.groups.values().copied().collect(),
             is_inconsistent: false,
             ends_run: cut.run.is_some(),
+            read_only_since: cut.read_only_since.map(timestamp),
             writers: self.read(|catalog| catalog.progress().writers.clone()),
         }
     }

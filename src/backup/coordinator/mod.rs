@@ -95,7 +95,7 @@ impl BackupJob {
         let agent = Arc::clone(&self.agent);
         let coordinator = agent.context().meta.jobs().run(self);
         Box::pin(async move {
-            tokio::join!(agent.keep_unshipped_entries(), coordinator);
+            tokio::join!(Arc::clone(&agent).keep_unshipped_entries(), agent.watch_takeovers(), coordinator);
         })
     }
 

@@ -61,6 +61,7 @@ impl Session<'_> {
             }
             let is_due = self.is_verification_due(&progress, newest, tick);
             let keep = self.state().schedule.and_then(|schedule| Duration::try_from(schedule.keep?).ok());
+            let keep = keep.filter(|_| self.agent.context().meta.view().replaced_by().is_none());
             // A shorter --keep is the remedy for a full destination, so a new schedule does not wait for the interval.
             let is_rescheduled = self.age(self.state().configured) < self.age(progress.pruned);
             let is_prune_due = pruning.is_over()
@@ -215,9 +216,11 @@ impl Session<'_> {
         let keep = keep.saturating_add(Duration::from_nanos(now.saturating_sub(began).max(0).unsigned_abs()));
         let positions = SavedPositions { session: self, kind: PassKind::Prune };
         let prune = repository.prune(PruneOptions { now, keep, dry_run: false, limits }, &positions, Arc::new(|_| {}));
-        let schedule = self.state().schedule;
+        let (schedule, mut view) = (self.state().schedule, self.agent.context().meta.watch());
         let pruned = tokio::select! {
             biased;
+            // The points around a takeover are the only record of the writes that it lost.
+            () = async { drop(view.wait_for(|view| view.replaced_by().is_some()).await) } => return Ok(()),
             // An operator who corrects the retention must not have to wait for the deletion to finish.
             () = self.until_state(|state| state.schedule != schedule) => {
                 self.update(|catalog| *catalog.pass_mut(PassKind::Prune) = None);

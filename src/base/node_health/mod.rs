@@ -32,6 +32,7 @@ pub struct Health {
     /// Why the node is not ready. The lock also serializes updates of `ready`.
     unready_reason: Mutex<Option<String>>,
     has_been_ready: AtomicBool,
+    is_promotable: AtomicBool,
     /// Whether the local metadata has caught up with the cluster since this process started.
     caught_up: AtomicBool,
     shedding: Mutex<String>,
@@ -56,6 +57,7 @@ impl Default for Health {
             ready: watch::Sender::new(false),
             unready_reason: Mutex::new(Some("the node is starting".to_string())),
             has_been_ready: AtomicBool::new(false),
+            is_promotable: AtomicBool::new(false),
             caught_up: AtomicBool::new(false),
             shedding: Mutex::default(),
             is_disk_full: AtomicBool::new(false),
@@ -95,6 +97,16 @@ impl Health {
     /// Returns why the node is not ready, or `None` if it is ready.
     pub fn unready_reason(&self) -> Option<String> {
         self.unready_reason.lock().clone()
+    }
+
+    /// Sets whether the node is a standby that has a restore point.
+    pub fn set_promotable(&self, is_promotable: bool) {
+        self.is_promotable.store(is_promotable, Ordering::Relaxed);
+    }
+
+    /// Returns whether the node is a standby that has a restore point.
+    pub fn is_promotable(&self) -> bool {
+        self.is_promotable.load(Ordering::Relaxed)
     }
 
     /// Sets why the node must reject all client calls. `None` accepts them again.

@@ -30,7 +30,7 @@ Examples:
   # Restore the newest point, and start a cluster of one node from it
   bristlecone backup restore --from s3://bucket/backups --data-dir n1
   bristlecone start --data-dir n1 --bootstrap
-  bristlecone cluster resume
+  bristlecone cluster resume --take-over OLD_CLUSTER_ID
 
   # Restore the second of five first members to a point in time
   bristlecone backup restore --from s3://bucket/backups --data-dir n2 --at 2026-03-14T09:26:00Z --member 2/5";
@@ -244,8 +244,9 @@ impl Args {
             true => "Make sure that the clone's workers cannot affect real systems",
             false => "Make sure that the old cluster is permanently stopped, restart all workers",
         };
+        let takeover = if self.clone { String::new() } else { format!(" --take-over {}", plan.point.cluster_id) };
         lines.push(format!(
-            "\nNext:\n  1. {start}\n  2. {precaution}, and end the hold:\n     bristlecone cluster resume"
+            "\nNext:\n  1. {start}\n  2. {precaution}, and end the hold:\n     bristlecone cluster resume{takeover}"
         ));
         lines.join("\n")
     }

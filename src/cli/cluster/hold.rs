@@ -26,6 +26,7 @@ pub(super) async fn run(Args { read_only, target }: Args) -> anyhow::Result<Outc
         Output::Json => print_json(&json!({ "since": since, "read_only": hold.is_read_only })),
         Output::Table if hold.is_read_only => {
             print_line("the cluster is held read-only; take its last backup with `bristlecone backup run`");
+            print_line("If it has a standby, run `bristlecone standby promote --switchover` there instead.");
         }
         Output::Table => print_line("the cluster is held, and runs no workflows until `bristlecone cluster resume`"),
     }

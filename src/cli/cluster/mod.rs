@@ -86,8 +86,8 @@ pub(super) enum Command {
     Hold(hold::Args),
     /// Let a cluster that was held, or restored from a backup, run workflows.
     ///
-    /// After a restore, stop the cluster that was backed up first. This command fails if the old cluster still responds
-    /// or stores restore points. That check can take 20 seconds.
+    /// After a restore or a promotion, pass --take-over or --no-take-over. The command fails if the old cluster still
+    /// accepts writes or stores restore points. That check can take 20 seconds.
     Resume(resume::Args),
     /// Rebuild a cluster that has permanently lost its quorum, from the surviving disks. Needs no running cluster.
     ///

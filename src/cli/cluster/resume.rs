@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_engine::metadata::hold::HoldKind;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::ResumeClusterRequest;
 use bristlecone_proto::record::Restore;
 use futures::future::join_all;
@@ -23,6 +22,13 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
+    /// Replace the cluster with this id, from which this one was restored or promoted. That one stops all of its
+    /// workflows for good, as soon as it can read its backup store.
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    take_over: Option<String>,
+    /// Resume a restored cluster without stopping its source.
+    #[arg(long, conflicts_with = "take_over")]
+    no_take_over: bool,
     /// Resume even if another cluster may run the same workflows.
     #[arg(long)]
     force: bool,
@@ -37,14 +43,18 @@ pub(crate) struct Args {
     target: Target,
 }
 
-pub(super) async fn run(Args { force, delete_expired, allow_outbound, target }: Args) -> anyhow::Result<Outcome> {
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let Args { take_over, no_take_over, force, delete_expired, allow_outbound, target } = args;
+    let replaced = take_over.unwrap_or_default();
     let mut admin = target.connect(RESUME_TIMEOUT).await?;
     let restore = client::status(&mut admin).await?.cluster.and_then(|cluster| cluster.restore);
-    let takes_over = restore.filter(|restore| restore.resumed.is_none() && !restore.is_clone);
-    if let Some(restore) = takes_over.as_ref().filter(|_| !force) {
+    let restored = restore.filter(|restore| restore.resumed.is_none() && !restore.is_clone);
+    if let Some(restore) = restored.as_ref().filter(|_| !force) {
         check_source_nodes(&target, restore).await?;
     }
-    let request = with_deadline(ResumeClusterRequest { force, allow_outbound, delete_expired }, RESUME_TIMEOUT);
+    let request =
+        ResumeClusterRequest { force, allow_outbound, delete_expired, take_over: replaced.clone(), no_take_over };
+    let request = with_deadline(request, RESUME_TIMEOUT);
     let response = admin.resume_cluster(request).await.map_err(rpc_error)?.into_inner();
     for note in &response.notes {
         output::warn(note);
@@ -55,14 +65,20 @@ pub(super) async fn run(Args { force, delete_expired, allow_outbound, target }: 
             "was_held": response.was_held,
             "restored": response.restore.is_some(),
             "backups_continue_to": backups,
+            "takeover_recorded": response.is_takeover_recorded,
         }));
         return Ok(Outcome::Done);
     }
     print_line(if response.was_held { "the cluster was resumed" } else { "the cluster is not held" });
+    if response.is_takeover_recorded {
+        print_line(format_args!(
+            "The takeover is recorded: cluster {replaced} runs nothing once it reads its backups."
+        ));
+    }
     match response.restore.filter(|restore| restore.is_clone) {
         Some(clone) if clone.allows_outbound => print_line("This clone makes outbound calls."),
         Some(_) => print_line("This clone makes no outbound calls until you pass --allow-outbound."),
-        None if takes_over.is_some() && backups.is_none() => {
+        None if restored.is_some() && backups.is_none() => {
             print_line("No backup schedule was continued; `bristlecone backup schedule` shows and sets it.");
         }
         None => {}
@@ -80,7 +96,8 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
     let (connection, source) = (target.resolve()?, &restore.source_cluster_id);
     let ask = async |address: &String| {
         let mut admin = Admin::new(connection.connector.channel(address, Some(SOURCE_TIMEOUT)).ok()?);
-        let cluster = timeout(SOURCE_TIMEOUT, client::status(&mut admin)).await.ok()?.ok()?.cluster?;
+        let status = timeout(SOURCE_TIMEOUT, client::status(&mut admin)).await.ok()?.ok()?;
+        let cluster = status.cluster.filter(|_| status.replaced_by.is_none())?;
         // The new cluster may have the same addresses.
         (cluster.cluster_id == *source).then(|| (address.clone(), cluster))
     };
@@ -94,9 +111,8 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
          workflows. Stop it permanently and repeat the command, or pass --force",
         running.into_iter().map(|(address, _)| address).collect::<Vec<_>>().join(", ")
     );
-    let held_since = read_only.iter().filter_map(|(_, cluster)| cluster.hold?.since).map(|it| nanos(&it)).max();
     ensure!(
-        held_since <= restore.point_time.as_ref().map(nanos),
+        read_only.iter().all(|(_, cluster)| cluster.hold.and_then(|hold| hold.since) == restore.read_only_since),
         "cluster {source} accepted writes after point {}, from which this one was restored. Run `bristlecone backup \
          run` there and restore that point, or pass --force to lose those writes",
         restore.point_id

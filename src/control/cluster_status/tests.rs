@@ -288,7 +288,7 @@ fn warnings_leave_the_cluster_healthy() {
             "the certificate of node 3 (n3) in --peer-cert, or one of its issuers, expires at 1970-01-01T00:02:00Z",
         ]
     );
-    assert_eq!(view.findings[0].commands, ["bristlecone cluster resume"]);
+    assert!(view.findings[0].summary.contains("bristlecone cluster resume --take-over"));
 }
 
 #[test]

@@ -232,7 +232,7 @@ impl ClusterView {
         let nodes: Vec<_> = status.members.iter().map(|member| NodeView::new(member, status, &groups)).collect();
         let cluster = status.cluster.clone().unwrap_or_default();
         let settings = cluster.placement.unwrap_or_default();
-        let held = status.cluster.as_ref().and_then(HoldKind::of).is_some();
+        let held = status.cluster.as_ref().and_then(HoldKind::of).is_some() || status.replaced_by.is_some();
         let mut view = Self {
             cluster_id: cluster.cluster_id,
             name: cluster.name,

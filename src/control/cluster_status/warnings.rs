@@ -51,17 +51,31 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
 }
 
 fn hold(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
-    if let Some(hold) = status.cluster.as_ref()?.hold {
+    if let Some(takeover) = &status.replaced_by {
+        let (successor, time) = (&takeover.successor_id, takeover.time.unwrap_or_default());
+        let summary = format!("replaced: cluster {successor} took over at {time}, so this one runs no workflows");
+        return Some(kinds::REPLACED.found(summary));
+    }
+    let cluster = status.cluster.as_ref()?;
+    if let Some(hold) = cluster.hold {
         let summary = format!("held: an operator stopped all workflows at {}", hold.since.unwrap_or_default());
         return Some(match hold.is_read_only {
-            true => kinds::HELD.found(format!("{summary}, and made the cluster read-only for a move")),
+            true => kinds::HELD.found(format!(
+                "{summary}, and made the cluster read-only for a move. Finish that at the other site, with \
+                 `bristlecone standby promote --switchover` or a restore, or call it off here with `bristlecone \
+                 cluster resume --force`"
+            )),
             false => kinds::HELD.found(summary).command("cluster resume"),
         });
     }
-    let time = &view.restored_from.as_ref().filter(|_| view.held)?.time;
-    let summary =
-        format!("held: the cluster was restored to {time}, and runs no workflows until `bristlecone cluster resume`");
-    Some(kinds::HELD.found(summary).command("cluster resume"))
+    let (time, restore) = (&view.restored_from.as_ref().filter(|_| view.held)?.time, cluster.restore.as_ref()?);
+    let summary = format!("held: the cluster was restored to {time}, and runs no workflows until");
+    Some(match restore.is_clone {
+        true => kinds::HELD.found(format!("{summary} `bristlecone cluster resume`")).command("cluster resume"),
+        // This stops another cluster, so it is not offered as a command to paste.
+        false => kinds::HELD
+            .found(format!("{summary} `bristlecone cluster resume --take-over {}`", restore.source_cluster_id)),
+    })
 }
 
 fn unfinished_upgrade(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {

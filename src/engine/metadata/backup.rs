@@ -26,6 +26,8 @@ use crate::put_row::PutRow;
 const DAY: UnixNanos = 24 * 3_600 * 1_000_000_000;
 /// The most replaced keys that the status reports.
 const RETIRED_KEYS_MAX: usize = 32;
+/// The most takeovers of each kind that are remembered: found, undone and unwritten.
+pub const TAKEOVERS_MAX: usize = 64;
 
 /// Returns the metadata call that makes a change.
 pub fn call(kind: change::Kind) -> meta_call::Kind {
@@ -139,6 +141,9 @@ pub(super) fn change(
                 set_target(&mut state, target)?;
             }
         }
+        change::Kind::AddTakeover(takeover) => remember(&mut state.unwritten_takeovers, takeover),
+        change::Kind::RemoveTakeover(takeover) => state.unwritten_takeovers.retain(|known| *known != takeover),
+        change::Kind::UndoTakeover(id) => remember(&mut state.undone_takeovers, id),
         change::Kind::SaveProgress(save) => {
             if save.revision != state.revision {
                 return Err(reply::plain(
@@ -165,6 +170,12 @@ pub(super) fn change(
         rows.put_row(META_SLOT, &Key::Backup, &state);
     }
     Ok(state.requested_run)
+}
+
+fn remember<T: PartialEq>(takeovers: &mut Vec<T>, takeover: T) {
+    takeovers.retain(|known| *known != takeover);
+    takeovers.push(takeover);
+    takeovers.drain(..takeovers.len().saturating_sub(TAKEOVERS_MAX));
 }
 
 fn set_target(state: &mut State, target: Target) -> Result<(), Rejection> {

@@ -3,6 +3,9 @@
 //! # Contract
 //! A hold can begin at any time, so a stale view may lack it. It is in force once every shard has been fenced
 //! (`shard::freshness`). From then on the shards enforce it, whatever the frontends know.
+//!
+//! The hold of a replaced cluster is not replicated, because the metadata may have no quorum. Each node adds it to its
+//! own view (`src/node/takeover.rs`).
 
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::timestamp;
@@ -25,10 +28,12 @@ pub enum HoldKind {
     Restored,
     /// The cluster is being moved. It accepts no change, because its last backup might lack it.
     ReadOnly,
+    /// Another cluster has taken over its workflows.
+    Replaced,
 }
 
 impl HoldKind {
-    /// Returns the strictest hold on `cluster`, if it has any.
+    /// Returns the strictest hold that `cluster` records, if it has any.
     pub fn of(cluster: &Cluster) -> Option<Self> {
         let restored = cluster.restore.as_ref().filter(|restore| restore.resumed.is_none()).map(|_| Self::Restored);
         restored.max(cluster.hold.map(|hold| if hold.is_read_only { Self::ReadOnly } else { Self::Operator }))
@@ -40,6 +45,11 @@ impl HoldKind {
             Self::Operator => "is held by an operator",
             Self::Restored => "was restored from a backup, and is held",
             Self::ReadOnly => "is held read-only by an operator",
+            Self::Replaced => {
+                let message = "the cluster has been replaced; connect to its successor, which `bristlecone cluster \
+                               status` names";
+                return reply::plain(code::UNAVAILABLE, message);
+            }
         };
         reply::plain(code::UNAVAILABLE, format!("the cluster {state} until `bristlecone cluster resume`"))
     }
@@ -65,18 +75,19 @@ pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejecti
             | Kind::ChangeTokenKey(_)
             | Kind::Migration(_)
     );
-    if is_restored && view.hold() == Some(HoldKind::ReadOnly) {
+    if let Some(hold) = view.hold().filter(|hold| is_restored && *hold >= HoldKind::ReadOnly) {
         // These calls come from operators, whose tools show the message only if it is final.
-        return Err(reply::failed_precondition(HoldKind::ReadOnly.rejection().message));
+        return Err(reply::failed_precondition(hold.rejection().message));
     }
     Ok(())
 }
 
-/// Begins a hold, or makes the current one read-only.
+/// Begins a hold, makes the current one read-only, or records that it is fenced.
 pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, wanted: Hold, now: UnixNanos) -> Cluster {
     change(view, rows, |cluster| {
-        // A restored cluster compares its point with the time at which the writes ended.
-        if cluster.hold.is_none_or(|hold| wanted.is_read_only && !hold.is_read_only) {
+        if wanted.is_fenced {
+            cluster.hold = cluster.hold.map(|hold| if hold.since == wanted.since { wanted } else { hold });
+        } else if cluster.hold.is_none_or(|hold| wanted.is_read_only && !hold.is_read_only) {
             cluster.hold = Some(Hold { since: Some(timestamp(now)), ..wanted });
         }
     })

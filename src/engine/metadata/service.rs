@@ -12,6 +12,7 @@ use bristlecone_base::node_health::quorum::LostQuorums;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_base::single_flight::SingleFlight;
 use bristlecone_machine::reply;
+use bristlecone_proto::backup::Takeover;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{Done, MetaCall, MetaReply, meta_call, request, response};
 use bristlecone_raft::{Decision, Epoch, Group, GroupId, Observer, ProposeError};
@@ -24,6 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::authority::{self, Authority, decide_as};
+use super::backup::TAKEOVERS_MAX;
 use super::deletions::Deletions;
 use super::forwarded::Forwarded;
 use super::grace;
@@ -67,10 +69,26 @@ impl MetaObserver {
         self.view.subscribe()
     }
 
+    /// Adds a takeover record to this and all later views, unless they have it. That holds this node.
+    pub fn add_takeover(&self, takeover: Takeover) {
+        self.view.send_if_modified(|view| {
+            let is_new = !view.takeovers.contains(&takeover);
+            if is_new {
+                tracing::info!(successor = takeover.successor_id, "found a takeover record");
+                let kept = view.takeovers.iter().skip(usize::from(view.takeovers.len() >= TAKEOVERS_MAX));
+                Arc::make_mut(view).takeovers = kept.cloned().chain([takeover]).collect();
+            }
+            is_new
+        });
+    }
+
     fn publish(&self, view: anyhow::Result<MetaView>) {
         match view {
             Ok(_) if self.has_failed.load(Ordering::Relaxed) => {}
-            Ok(view) => drop(self.view.send_replace(Arc::new(view))),
+            Ok(mut view) => self.view.send_modify(|current| {
+                view.takeovers = Arc::clone(&current.takeovers);
+                *current = Arc::new(view);
+            }),
             Err(error) => {
                 self.has_failed.store(true, Ordering::Relaxed);
                 self.fatal(

@@ -40,6 +40,8 @@ pub struct MetaView {
     pub peer_credentials: Arc<record::PeerCredentials>,
     /// Backup settings and progress.
     pub backup: Arc<backup::State>,
+    /// The takeover records that this node has found. Unlike the rest, they are not replicated.
+    pub takeovers: Arc<[backup::Takeover]>,
     members: BTreeMap<u64, Arc<record::Member>>,
     shards: BTreeMap<u64, Arc<record::Shard>>,
     namespaces: Arc<Namespaces>,
@@ -116,7 +118,12 @@ impl MetaView {
 
     /// Returns why the cluster is held, if it is.
     pub fn hold(&self) -> Option<HoldKind> {
-        HoldKind::of(&self.cluster)
+        self.replaced_by().map(|_| HoldKind::Replaced).or_else(|| HoldKind::of(&self.cluster))
+    }
+
+    /// Returns the latest takeover of this cluster that no operator has undone.
+    pub fn replaced_by(&self) -> Option<&backup::Takeover> {
+        self.takeovers.iter().rfind(|takeover| !self.backup.undone_takeovers.contains(&takeover.id))
     }
 
     /// Returns whether the cluster is held, and so does nothing on its own initiative.

@@ -157,7 +157,10 @@ impl Source {
             update_queue_rate_limit: Some(update),
             ..UpdateTaskQueueConfigRequest::default()
         };
-        Ok(self.client.workflow("UpdateTaskQueueConfig", &request).await?)
+        // If this write is cancelled midway, Temporal can refuse all later ones until it unloads the queue.
+        let client = self.client.clone();
+        let written = tokio::spawn(async move { client.workflow("UpdateTaskQueueConfig", &request).await });
+        Ok(written.await.map_err(|error| tonic::Status::cancelled(error.to_string()))??)
     }
 
     async fn update_namespace(&self, key: &str, value: String, state: NamespaceState) -> Result<()> {

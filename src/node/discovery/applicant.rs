@@ -47,11 +47,11 @@ struct State {
 }
 
 impl Applicant {
-    /// Reads the node's key and its last promise.
+    /// Reads the node's last promise.
     ///
     /// # Errors
-    /// One of them is unreadable.
-    pub fn new(node: Newcomer<'_>, restored: Option<&RestoredData>) -> anyhow::Result<Self> {
+    /// It is unreadable.
+    pub fn new(node: Newcomer<'_>, key: String, restored: Option<&RestoredData>) -> anyhow::Result<Self> {
         let dir = node.env.data_dir(node.config)?;
         let settings = match node.config.role {
             Role::JoinOrBootstrap { expect, shards, replication_factor, .. } => {
@@ -59,9 +59,11 @@ impl Applicant {
             }
             Role::Restart | Role::Bootstrap { .. } | Role::Join { .. } => None,
         };
-        let candidate = first_start::candidate(dir.join_key()?, node.me, restored);
+        let candidate = first_start::candidate(key, node.me, restored);
         let restored_shards = restored.map(first_start::shards).unwrap_or_default();
-        let state = State { promise: dir.promise()?, dir, promises: 0, reached: Vec::new(), is_committed: false };
+        // A promotion changes its first members only once the earlier ones can have no quorum.
+        let promise = if node.config.standby_of.is_some() { Promise::default() } else { dir.promise()? };
+        let state = State { promise, dir, promises: 0, reached: Vec::new(), is_committed: false };
         let (callers, tasks) = (node.callers.clone(), node.env.tasks.clone());
         Ok(Self { candidate, settings, restored_shards, callers, tasks, state: Arc::new(Mutex::new(state)) })
     }

@@ -128,6 +128,7 @@ impl Recovery {
             base.groups.push(group);
         }
         let point = Point {
+            read_only_since: None,
             cluster_id: self.report.cluster_id.clone(),
             cluster: Some(self.cluster.clone()),
             time,

@@ -5,16 +5,18 @@
 //! Each check covers all rows once per interval. A group's leader compares one slot at a time, and the wall clock says
 //! which one is due. So no progress needs to be stored, and a pass continues across restarts and changes of leader.
 
+use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
 use std::time::Duration;
 
+use bristlecone_base::config::DynamicConfig;
 use bristlecone_proto::admin::CheckReplicasResponse;
 use bristlecone_raft::Group;
-use bristlecone_storage::runtime::{Clock, tick};
-use bristlecone_storage::state::KeyRange;
+use bristlecone_storage::runtime::{Clock, Tasks, tick};
 use bristlecone_storage::state::keys::{self, Slot};
+use bristlecone_storage::state::{self, KeyRange, StateStore};
 use metrics::gauge;
 use tokio::time::{Instant, sleep};
 
@@ -37,26 +39,37 @@ pub(crate) fn spawn_checks(ctx: &Arc<ReconcilerContext>, env: &Env) {
     env.tasks.spawn_service("repair monitor", monitor(Arc::clone(ctx), env.clone()));
 }
 
-/// Verifies the checksums of all rows in the background: after startup, and then once per interval.
 async fn scrub(ctx: Arc<ReconcilerContext>) {
+    let (shards, groups) = (&ctx.shard_context, ctx.groups.clone());
+    let applied = move || groups.list().iter().map(Group::applied).sum::<u64>();
+    let report = |error| shards.read_failures.report(&error);
+    scrub_periodically(&shards.store, &shards.tasks, &shards.dynamic, Arc::new(applied), report).await;
+}
+
+/// Verifies the checksums of all rows: at once, and then once per interval. It slows down while `progress` changes.
+pub(crate) async fn scrub_periodically(
+    store: &Arc<dyn StateStore>,
+    tasks: &Tasks,
+    dynamic: &DynamicConfig,
+    progress: Arc<dyn Fn() -> u64 + Send + Sync>,
+    report: impl Fn(state::Error),
+) -> Infallible {
     loop {
-        let store = Arc::clone(&ctx.shard_context.store);
+        let (store, progress) = (Arc::clone(store), Arc::clone(&progress));
         // End the scrub when this task is aborted, so that a repair or a shutdown need not wait for it.
         let (_running, task) = mpsc::channel::<()>();
-        let groups = ctx.groups.clone();
         let verify = move || {
-            let applied = || groups.list().iter().map(Group::applied).sum::<u64>();
-            let throttle = ScrubThrottle::new(applied());
-            store.verify_while(&|| match throttle.pause(applied) {
+            let throttle = ScrubThrottle::new(progress());
+            store.verify_while(&|| match throttle.pause(&*progress) {
                 Some(pause) => task.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected),
                 None => task.try_recv() != Err(TryRecvError::Disconnected),
             })
         };
-        if let Err(error) = ctx.shard_context.tasks.blocking(verify).await {
-            ctx.shard_context.read_failures.report(&error);
+        if let Err(error) = tasks.blocking(verify).await {
+            report(error);
         }
         let finished = Instant::now();
-        while interval(&ctx).is_none_or(|interval| finished.elapsed() < interval) {
+        while interval(dynamic).is_none_or(|interval| finished.elapsed() < interval) {
             tick(TICK).await;
         }
     }
@@ -67,7 +80,7 @@ async fn compare_periodically(ctx: Arc<ReconcilerContext>, clock: Arc<dyn Clock>
     loop {
         tick(TICK).await;
         let since = std::mem::replace(&mut now, clock.wall());
-        let Some(interval) = interval(&ctx) else { continue };
+        let Some(interval) = interval(&ctx.shard_context.dynamic) else { continue };
         for group in ctx.groups.list().into_iter().filter(|group| group.leadership().borrow().is_local) {
             for slots in due_slots(slots_of(&group), since..now, interval) {
                 compare(&ctx, group.id(), keys::slot_range(slots.start, slots.end)).await;
@@ -87,7 +100,9 @@ async fn monitor(ctx: Arc<ReconcilerContext>, env: Env) {
         ctx.control.reassign_disputes();
         gauge!("replica_check_disputed_groups").set(repair.disputes().len() as f64);
         tick(TICK).await;
-        if compared.elapsed() < interval(&ctx).map_or(DISPUTE_INTERVAL, |interval| interval.min(DISPUTE_INTERVAL)) {
+        if compared.elapsed()
+            < interval(&ctx.shard_context.dynamic).map_or(DISPUTE_INTERVAL, |interval| interval.min(DISPUTE_INTERVAL))
+        {
             continue;
         }
         for (group_id, range) in repair.disputes() {
@@ -124,8 +139,8 @@ async fn compare(ctx: &ReconcilerContext, group_id: u64, range: KeyRange) -> Opt
 }
 
 /// Returns the configured interval, or `None` if the periodic checks are off.
-fn interval(ctx: &ReconcilerContext) -> Option<Duration> {
-    let ms = ctx.shard_context.dynamic.global().repair.check_interval_ms;
+fn interval(dynamic: &DynamicConfig) -> Option<Duration> {
+    let ms = dynamic.global().repair.check_interval_ms;
     (ms > 0).then(|| Duration::from_millis(ms.unsigned_abs()))
 }
 

@@ -15,6 +15,8 @@
 //! | `repair` says none | the new store | a normal start, which replays the log from the new rows |
 //!
 //! Only a checksum failure, lost rows or a divergence start a repair. An I/O error or a full disk never does.
+//!
+//! A standby replaces its store in the same way, from the backup (`standby/load.rs`).
 
 mod checks;
 mod rebuild;
@@ -33,7 +35,7 @@ use bristlecone_storage::runtime::next_tick;
 use bristlecone_storage::state::{self, StateStore};
 use tokio::time::{sleep, timeout_at};
 
-pub(super) use checks::spawn_checks;
+pub(super) use checks::{scrub_periodically, spawn_checks};
 pub(super) use rebuild::Repairer;
 pub(super) use store_files::RocksFiles;
 pub use store_files::StoreFiles;
@@ -69,7 +71,7 @@ pub struct Restart {
 /// The files and the record with which a node repairs its store.
 #[derive(Debug, Clone)]
 pub(super) struct Repairable {
-    files: Arc<dyn StoreFiles>,
+    pub files: Arc<dyn StoreFiles>,
     /// The `repair` file as of this start.
     record: Repair,
 }
@@ -183,9 +185,9 @@ fn damage(env: &Env, health: &Health) -> Option<String> {
 }
 
 /// Durably records that the store must not be served. Returns `false` if the directory cannot be repaired,
-/// because it belongs to no member yet.
-fn begin(dir: &DataDir, reason: &str, diverged: Vec<Divergence>) -> anyhow::Result<bool> {
-    if dir.identity()?.is_none() {
+/// because it belongs to neither a member nor a standby.
+pub(super) fn begin(dir: &DataDir, reason: &str, diverged: Vec<Divergence>) -> anyhow::Result<bool> {
+    if !has_owner(dir)? {
         return Ok(false);
     }
     tracing::error!(reason, "the state store is damaged and will be repaired");
@@ -200,9 +202,13 @@ fn begin(dir: &DataDir, reason: &str, diverged: Vec<Divergence>) -> anyhow::Resu
     Ok(true)
 }
 
+fn has_owner(dir: &DataDir) -> anyhow::Result<bool> {
+    Ok(dir.identity()?.is_some() || dir.standby()?.is_some())
+}
+
 fn finish_swap(dir: &DataDir, files: &dyn StoreFiles) -> anyhow::Result<()> {
     let mut record = dir.repair()?;
-    if record != Repair::default() && dir.identity()?.is_none() {
+    if record != Repair::default() && !has_owner(dir)? {
         // The record is left from another node that used this directory.
         return dir.write_repair(&Repair::default());
     }

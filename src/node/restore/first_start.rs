@@ -201,7 +201,7 @@ fn read_cluster(store: &dyn StateStore) -> anyhow::Result<Cluster> {
 }
 
 /// Deletes the rows in `ranges` durably.
-pub(super) fn delete(store: &dyn StateStore, ranges: &[KeyRange]) -> anyhow::Result<()> {
+pub(crate) fn delete(store: &dyn StateStore, ranges: &[KeyRange]) -> anyhow::Result<()> {
     let mut batch = BatchBuilder::new();
     for range in ranges {
         batch.delete_range(range);

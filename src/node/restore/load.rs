@@ -17,10 +17,13 @@ use bristlecone_proto::raft::{Extent, GroupState, LogId};
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, Limit, StateStore, keys};
 use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 use super::first_start;
 
+/// The number of groups that are loaded at a time.
+const CONCURRENT_GROUPS: usize = 2;
 /// Sorted rows are collected up to this size, and then become one file of the store.
 const LOAD_BYTES: usize = 24 << 20;
 /// A restore that is killed repeats about this much of its replay.
@@ -76,6 +79,13 @@ impl Loader<'_> {
         })
     }
 
+    /// Loads several groups, and makes them durable. After a failure, that saves the progress.
+    pub(crate) async fn load_groups(&self, groups: &[&GroupPlan]) -> anyhow::Result<()> {
+        let loads: Vec<_> = groups.iter().map(|group| self.load_group(group)).collect();
+        let loaded = stream::iter(loads).buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await;
+        loaded.and(self.flush().await)
+    }
+
     /// Deletes a group's rows and its progress.
     pub(super) async fn discard(&self, group: &GroupPlan) -> anyhow::Result<()> {
         let ranges = [group.keys(), keys::group_rows(group.group_id())];
@@ -87,7 +97,7 @@ impl Loader<'_> {
     }
 
     /// Runs `work` on a blocking thread.
-    pub(super) async fn with_store<R: Send + 'static>(
+    pub(crate) async fn with_store<R: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn StateStore) -> anyhow::Result<R> + Send + 'static,
     ) -> anyhow::Result<R> {

@@ -24,23 +24,21 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use bristlecone_machine::time::timestamp;
+use bristlecone_proto::backup::{GroupPosition, Point};
 use bristlecone_proto::raft::{Cursor, Extent};
 use bristlecone_proto::record::{NodeIdentity, Restore, RestoredData, restored_data};
 use bristlecone_storage::runtime::Tasks;
-use bristlecone_storage::state::keys::Slot;
+use bristlecone_storage::state::keys::{SLOTS, Slot};
 use bristlecone_storage::state::{Direction, KeyRange, Limit, StateStore};
 use bristlecone_storage::vfs::Vfs;
-use futures::{StreamExt, TryStreamExt, stream};
 
 pub use self::load::Loader;
 pub use self::rewrite::Summary;
-use bristlecone_backup::{GroupPlan, Progress, Repository, RestorePlan};
-use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_backup::{GroupPlan, PointRef, Progress, Repository, RestorePlan};
+use bristlecone_engine::metadata::{META_GROUP, MetaView};
 
 use super::identity::DataDir;
 
-/// The number of groups that are restored at a time.
-const CONCURRENT_GROUPS: usize = 2;
 /// The subdirectory in which files are written before the store takes them over.
 const STAGING_DIR: &str = "restoring";
 
@@ -135,10 +133,7 @@ pub async fn restore(
     let groups = options.groups(plan);
     let (meta, shards) = groups.split_first().context("the point has no groups")?;
     let summary = restore_metadata(&loader, meta, restored.clone()).await?;
-    let loads: Vec<_> = shards.iter().map(|shard| loader.load_group(shard)).collect();
-    let loaded = stream::iter(loads).buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await;
-    // After a failure, this saves the progress.
-    loaded.and(loader.flush().await)?;
+    loader.load_groups(shards).await?;
 
     // No further log entry can be replayed on rewritten rows.
     restored.continues_to.clone_from(&plan.name.id);
@@ -151,6 +146,21 @@ pub async fn restore(
     target.vfs.remove_dir_all(&staging)?;
     dir.write_restored(&RestoredData { is_complete: true, ..restored })?;
     Ok(summary)
+}
+
+/// Completes a restore whose store has all rows of a point as they were backed up. It blocks, and can be repeated after
+/// a crash.
+///
+/// # Errors
+/// Storage failed.
+pub(super) fn finish_in_place(dir: &DataDir, store: &dyn StateStore, restored: RestoredData) -> anyhow::Result<()> {
+    // The rewrite is atomic, and removes the cluster's id.
+    if MetaView::load(store, 0)?.is_initialized() {
+        rewrite::metadata(store, &restored)?;
+    }
+    rewrite::leave_sticky_queues(store, 0..SLOTS)?;
+    store.flush()?;
+    dir.write_restored(&RestoredData { is_complete: true, ..restored })
 }
 
 /// Describes the data in a directory that is in no cluster, for the operator.
@@ -235,23 +245,29 @@ fn slots_of(extent: &Extent) -> anyhow::Result<Range<Slot>> {
 /// Returns the description of a restore that is not complete yet.
 fn describe(plan: &RestorePlan, options: Options) -> RestoredData {
     let loaded: Vec<u64> = options.groups(plan).into_iter().map(GroupPlan::group_id).collect();
-    let group = |group: &GroupPlan| {
+    let mut restored = describe_point(&plan.name, &plan.point, options.is_clone);
+    restored.groups.iter_mut().for_each(|group| group.is_loaded = loaded.contains(&id_of(group)));
+    restored
+}
+
+/// Like [`describe`], for all groups of a point.
+pub(super) fn describe_point(name: &PointRef, point: &Point, is_clone: bool) -> RestoredData {
+    let group = |at: &GroupPosition| {
         // The epoch and the meta index count in the logs of the source, which the new groups do not continue.
-        let cursor =
-            Cursor { term: 0, restart: 0, number: 0, meta_index: 0, ..group.target.cursor.unwrap_or_default() };
-        let is_loaded = loaded.contains(&group.group_id());
-        restored_data::Group { extent: group.target.extent, cursor: Some(cursor), is_loaded }
+        let cursor = Cursor { term: 0, restart: 0, number: 0, meta_index: 0, ..at.cursor.unwrap_or_default() };
+        restored_data::Group { extent: at.extent, cursor: Some(cursor), is_loaded: true }
     };
-    let mut groups: Vec<restored_data::Group> = plan.groups.iter().map(group).collect();
+    let mut groups: Vec<restored_data::Group> = point.groups.iter().map(group).collect();
     groups.sort_by_key(id_of);
     let levels = groups.iter().filter_map(|group| group.cursor).map(|cursor| cursor.feature_level);
-    let feature_level = levels.fold(plan.point.feature_level, u32::max);
+    let feature_level = levels.fold(point.feature_level, u32::max);
     let restore = Restore {
-        source_cluster_id: plan.point.cluster_id.clone(),
-        point_id: plan.name.id.clone(),
-        point_time: Some(timestamp(plan.name.time)),
-        is_clone: options.is_clone,
-        is_inconsistent: plan.point.is_inconsistent,
+        source_cluster_id: point.cluster_id.clone(),
+        point_id: name.id.clone(),
+        point_time: Some(timestamp(name.time)),
+        is_clone,
+        is_inconsistent: point.is_inconsistent,
+        read_only_since: point.read_only_since,
         ..Restore::default()
     };
     RestoredData { restore: Some(restore), groups, feature_level, ..RestoredData::default() }

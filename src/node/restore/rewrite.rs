@@ -1,5 +1,6 @@
 //! Removes from restored rows what was true only of the cluster that was backed up.
 
+use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
 
 use anyhow::{Context, bail, ensure};
@@ -11,7 +12,7 @@ use bristlecone_proto::backup::{self, SetSchedule};
 use bristlecone_proto::record::{ApiKey, Cluster, Head, Namespace, Placement, Restore, RestoredData, Task};
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, TaskQueueKind};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
-use bristlecone_storage::state::keys::{self, Key, META_SLOT, RunRow, Slot};
+use bristlecone_storage::state::keys::{self, Attribute, IndexValue, Key, META_SLOT, RunRow, Slot};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, StateStore};
 use bytes::Bytes;
 
@@ -35,7 +36,7 @@ pub struct Summary {
 /// new map is made from the groups of the point, so it has no move or split in progress.
 ///
 /// The cluster record loses its id, which marks the metadata as not yet initialized. It is held from the start, so a
-/// node that has not applied the initial metadata yet runs no workflows either.
+/// node that has not applied the initial metadata yet runs no workflows either. All changes are one write.
 ///
 /// # Errors
 /// Storage failed, a row is not valid metadata, or the backup of a clone would become a regular cluster.
@@ -52,7 +53,8 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
     restore.source_backup_uri = if restore.is_inconsistent { own_uri() } else { restored.from_uri.clone() };
     restore.source_addresses = source.present_members().map(|member| member.api_address.clone()).collect();
     let (mut summary, mut has_cluster) = (Summary::default(), false);
-    each_row(store, keys::one_slot(META_SLOT), |key, value, changes| {
+    let mut changes = BatchBuilder::new();
+    each_row(store, keys::one_slot(META_SLOT), |key, value, _| {
         let (_, row) = Key::parse(key).context("metadata row")?;
         match &row {
             Key::Cluster => {
@@ -87,11 +89,12 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
         Ok(())
     })?;
     ensure!(has_cluster, "the metadata has no cluster record");
+    store.write(&[changes.finish()?])?;
     Ok(summary)
 }
 
 /// Moves all runs to their normal task queues. The worker of a sticky queue may have cached events from after the
-/// point, and would be sent only the events that it seems to lack.
+/// point, and would be sent only the events that it seems to lack. Only open runs are read.
 ///
 /// # Errors
 /// Storage failed. A row that cannot be decoded is left as it is, for the shard to quarantine its workflow.
@@ -99,20 +102,34 @@ pub(super) fn leave_sticky_queues(store: &dyn StateStore, slots: Range<Slot>) ->
     for slot in slots {
         // The tasks come first, because only their heads know the name of the normal queue.
         each_row(store, keys::tasks(slot), |key, value, changes| move_task(store, key, value, changes))?;
-        each_row(store, keys::runs(slot), |key, value, changes| {
-            if let Ok((_, row @ Key::Run { row: RunRow::Head, .. })) = Key::parse(key)
-                && let Ok(mut head) = Head::decode(value)
-                && head.sticky.take().is_some()
-            {
-                if let Some(queue) = normal_queue_of_waiting_task(&head)
-                    && let Some(task) = &mut head.workflow_task
-                {
-                    task.queue = Some(queue);
-                }
-                changes.put_row(slot, &row, &head);
+        let mut namespaces = BTreeSet::new();
+        each_row(store, keys::usage(slot), |key, _, _| {
+            if let Ok((_, Key::Usage { namespace, .. })) = Key::parse(key) {
+                namespaces.insert(namespace.to_string());
             }
             Ok(())
         })?;
+        for namespace in namespaces {
+            let open = keys::index_started(slot, &namespace, &Attribute::All, &IndexValue::Absent, 0, i64::MAX);
+            each_row(store, open, |key, _, changes| move_run(store, key, changes))?;
+        }
+    }
+    Ok(())
+}
+
+/// Moves the run of an index entry to its normal queue, if it has a sticky one.
+fn move_run(store: &dyn StateStore, key: &[u8], changes: &mut BatchBuilder) -> anyhow::Result<()> {
+    let Ok((slot, Key::Index { run, .. })) = Key::parse(key) else { return Ok(()) };
+    let row = Key::Run { run, row: RunRow::Head };
+    if let Some(Ok(mut head)) = store.get(&row.encode(slot))?.map(Head::decode)
+        && head.sticky.take().is_some()
+    {
+        if let Some(queue) = normal_queue_of_waiting_task(&head)
+            && let Some(task) = &mut head.workflow_task
+        {
+            task.queue = Some(queue);
+        }
+        changes.put_row(slot, &row, &head);
     }
     Ok(())
 }
@@ -172,10 +189,15 @@ fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> C
     }
 }
 
-/// Keeps only the schedule, and leaves it inactive: the restored cluster may yet be discarded.
+/// Keeps the schedule, but leaves it inactive: the restored cluster may yet be discarded. The clusters that the source
+/// has replaced must still be stopped.
 fn inherited_backups(source: &backup::State) -> backup::State {
     let own = source.schedule.map(|schedule| SetSchedule { target: source.target.clone(), schedule: Some(schedule) });
-    backup::State { inherited: own.or_else(|| source.inherited.clone()), ..backup::State::default() }
+    backup::State {
+        inherited: own.or_else(|| source.inherited.clone()),
+        unwritten_takeovers: source.unwritten_takeovers.clone(),
+        ..backup::State::default()
+    }
 }
 
 fn without_archive(namespace: Namespace) -> Namespace {
@@ -235,6 +257,10 @@ mod tests {
         let mut rows = BatchBuilder::new();
         rows.put_row(7, &Key::run("r", RunRow::Head), &head);
         rows.put_row(7, &task, &Task { workflow_id: "w".into(), sticky: is_sticky, ..Task::default() });
+        let (namespace, attribute, value) = (Id::new("n"), Attribute::All, IndexValue::Absent);
+        rows.add_to_row(7, &Key::Usage { namespace: namespace.clone(), row: keys::UsageRow::OpenRuns }, 1);
+        let (close, start) = (keys::OPEN, std::cmp::Reverse(1));
+        rows.put(&Key::Index { namespace, attribute, value, close, start, run: Id::new("r") }.encode(7), b"");
         let store = RocksStore::in_memory(RocksOptions::small()).expect("a store");
         store.write(&[rows.finish().expect("small")]).expect("written");
         store

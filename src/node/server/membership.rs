@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use bristlecone_base::listen::host_of;
 
 use super::settings::Settings;
-use crate::Role;
 use crate::config::FIRST_MEMBERS_MAX;
+use crate::{Role, StandbyOf};
 
 /// Default number of shards in a new cluster, chosen so that each of three nodes can lead one.
 const SHARDS_DEFAULT: u32 = 3;
@@ -51,6 +51,22 @@ pub(super) fn role(settings: &Settings) -> anyhow::Result<Role> {
     }
     ensure!(expect == 1, "--bootstrap-expect {expect} needs --join with the internal addresses of the {expect} nodes");
     Ok(Role::Bootstrap { shards, replication_factor })
+}
+
+/// Returns the backups that the flags make the node follow.
+pub(super) fn standby_of(settings: &Settings, role: &Role) -> anyhow::Result<Option<StandbyOf>> {
+    let cluster_id = settings.standby_cluster_id.clone();
+    let Some(uri) = &settings.standby_of else {
+        ensure!(cluster_id.is_none(), "--standby-cluster-id needs --standby-of");
+        return Ok(None);
+    };
+    ensure!(
+        matches!(role, Role::Bootstrap { .. } | Role::JoinOrBootstrap { .. }),
+        "--standby-of needs --bootstrap-expect and --join with the nodes of the standby, or --bootstrap if this is its \
+         only node"
+    );
+    ensure!(settings.data_dir.is_some(), "--standby-of needs --data-dir");
+    Ok(Some(StandbyOf { uri: uri.parse().context("--standby-of")?, cluster_id }))
 }
 
 /// Checks that others could connect to `address`.

@@ -89,6 +89,13 @@ pub struct Settings {
     /// may include this node, and a name may have several addresses.
     #[arg(long, env = "BRISTLECONE_JOIN", value_delimiter = ',', value_name = "HOST:PORT,...")]
     pub(super) join: Option<Vec<String>>,
+    /// Follow the continuous backup at this URI, instead of creating a cluster, until `bristlecone standby promote`.
+    /// --bootstrap-expect and --join name the standby's own nodes. A member of a cluster ignores this.
+    #[arg(long, env = "BRISTLECONE_STANDBY_OF", value_name = "URI")]
+    pub(super) standby_of: Option<String>,
+    /// The id of the cluster to follow [default: the only one at that URI that has not been replaced].
+    #[arg(long, env = "BRISTLECONE_STANDBY_CLUSTER_ID", value_name = "ID")]
+    pub(super) standby_cluster_id: Option<String>,
     /// How long a node with an empty data directory waits before it replaces a silent member that has its name, such
     /// as 5m, or "never" [default: 30s].
     #[arg(long, env = "BRISTLECONE_REPLACE_AFTER", value_name = "DURATION")]
@@ -359,7 +366,7 @@ impl Settings {
             data_dir node_name listen internal_listen advertise internal_advertise bootstrap bootstrap_expect
             test_shards replication_factor join replace_after locality namespaces http_port no_http ui_port ui_ip
             ui_public_path ui_codec_endpoint ui_codec_auth headless metrics_port otlp_endpoint otlp_protocol
-            otlp_sample_ratio
+            otlp_sample_ratio standby_of standby_cluster_id
             otlp_spans_per_second otlp_service_name otlp_headers_file otlp_ca otlp_cert otlp_key auth_config
             admin_key_file backup_key_file archival_uri archival_allow archival_default archival_key_file memory_limit
             shutdown_delay feature_level_max join_token join_token_file peer_cert peer_key peer_ca peer_name log_level
@@ -442,6 +449,7 @@ impl Settings {
         let tls = self.tls_options()?;
         let tracing = self.trace_options()?;
         let role = membership::role(&self)?;
+        let standby_of = membership::standby_of(&self, &role)?;
         let peer_tls = self.peer_tls_options()?;
         let given: Result<Vec<config::Setting>, String> =
             self.set.iter().flatten().map(|setting| setting.parse()).collect();
@@ -482,6 +490,7 @@ impl Settings {
             peer_tls,
             role,
             replace_after,
+            standby_of,
             locality: membership::locality(&self.locality.unwrap_or_default())?,
             auth: bristlecone_api::auth::AuthOptions {
                 config: self.auth_config,

@@ -76,7 +76,7 @@ pub(super) async fn supervise(mut config: NodeConfig, stop: StopRequests, progre
         let life = life.map_err(|panic| Error::Failed(format!("the node panicked: {}", panic_message(&*panic))));
         let (reason, pause) = match life.and_then(|life| life) {
             Ok(Life::Restart(restart)) if stop.borrow().is_none() => {
-                tracing::info!("restarting the node to repair its state store");
+                tracing::info!(reason = restart.reason, "restarting the node to repair its state store");
                 (restart.to_string(), Duration::ZERO)
             }
             Ok(Life::DiskFull(error)) if stop.borrow().is_none() => {

@@ -34,6 +34,7 @@ pub(crate) mod rows;
 pub(crate) mod schedules;
 pub(crate) mod shutdown;
 pub(crate) mod staging;
+pub(crate) mod standby;
 pub(crate) mod timers;
 pub(crate) mod visibility;
 pub(crate) mod waiters;

@@ -143,7 +143,7 @@ fn histories(rows: &[(Bytes, Bytes)]) -> anyhow::Result<BTreeMap<String, Vec<His
 }
 
 /// Returns the rows of all shards at `point`.
-async fn read_rows(repository: &Repository, point: &PointRef) -> anyhow::Result<Vec<(Bytes, Bytes)>> {
+pub async fn read_rows(repository: &Repository, point: &PointRef) -> anyhow::Result<Vec<(Bytes, Bytes)>> {
     let store = ModelStore::new(Arc::new(ModelVfs::new(0)), ModelOptions::default());
     for group in &repository.open_point(point).await?.groups {
         let mut reader = repository.read_group(group, no_progress());

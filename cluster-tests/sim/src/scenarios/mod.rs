@@ -46,6 +46,7 @@ mod soft_deletion;
 mod splits;
 mod staged_reset;
 mod standalone;
+mod standby;
 mod stuck_runs;
 mod task_queues;
 mod time_skipping;
@@ -207,6 +208,14 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("repair-across-split", None),
     ("restore-across-splits", None),
     ("restore-across-splits-under-faults", None),
+    ("standby-under-faults", Some(Bug::StandbySkipsEntries)),
+    ("standby-under-faults", Some(Bug::PromotedBetweenPoints)),
+    ("standby-after-gap-and-corruption", None),
+    ("promotion-with-power-cuts", None),
+    ("promotion-with-lasting-faults", None),
+    ("switchover-under-load", None),
+    ("takeover-from-returning-primary", Some(Bug::TakeoverUncheckedAtStart)),
+    ("takeover-from-running-primary", None),
     ("zone-lost-during-move", None),
     ("replication-factor-changes", None),
     ("region-lost", None),
@@ -400,6 +409,13 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-across-split" => repair::across_split(&repair::cluster(seed, 1).await?).await,
             "restore-across-splits" => restore::across_splits(&TestCluster::new(seed, 1).await?).await,
             "restore-across-splits-under-faults" => restore::under_faults(seed, 3).await,
+            "standby-under-faults" => standby::under_faults(seed).await,
+            "standby-after-gap-and-corruption" => standby::after_gap_and_corruption(seed).await,
+            "promotion-with-power-cuts" => standby::promotion_with_power_cuts(seed).await,
+            "promotion-with-lasting-faults" => standby::promotion_with_lasting_faults(seed).await,
+            "switchover-under-load" => standby::switchover(seed).await,
+            "takeover-from-returning-primary" => standby::returning_primary(seed).await,
+            "takeover-from-running-primary" => standby::running_primary(seed).await,
             "zone-lost-during-move" => zones::lost_during_move(seed).await,
             "replication-factor-changes" => zones::change_factor(seed).await,
             "region-lost" => regions::lose_one(seed).await,

@@ -41,7 +41,7 @@ fn expected(service: &str, method: &str) -> &'static str {
         ("AdminService", "WhoAmI") => AUTHENTICATED,
         ("ServerReflection", _)
         | ("AdminService", "ArchiveStatus" | "BackupStatus" | "ClusterStatus" | "UpgradeStatus") => CLUSTER_READERS,
-        ("AdminService", "PlanRebalance" | "ListMigrations") => CLUSTER_READERS,
+        ("AdminService", "PlanRebalance" | "ListMigrations" | "StandbyStatus") => CLUSTER_READERS,
         (_, "GetClusterInfo" | "GetSearchAttributes" | "ListNamespaces") => CLUSTER_READERS,
         (_, "RegisterNamespace" | "UpdateNamespace" | "DeprecateNamespace" | "DeleteNamespace") => ADMINS,
         (_, "AddSearchAttributes" | "RemoveSearchAttributes" | "SoftDeleteNamespace" | "RestoreNamespace") => ADMINS,

@@ -18,7 +18,7 @@ use prost_types::Timestamp;
 use super::{Operator, Step, scratch, section};
 use crate::{assert_success, status_with_leaders};
 
-const GENERATE_KEY: &str = "bristlecone backup generate-key $BRISTLECONE_BACKUP_KEY_FILE";
+pub(super) const GENERATE_KEY: &str = "bristlecone backup generate-key $BRISTLECONE_BACKUP_KEY_FILE";
 const SCHEDULE: &str = "bristlecone backup schedule --to $BACKUPS --continuous --keep 7d";
 const ACCOUNTS_PER_SHARD: usize = 2;
 
@@ -90,7 +90,7 @@ async fn rehearse(cluster: &mut Cluster, operator: &mut Operator) {
 }
 
 /// Waits for a restore point that is later than `time`, and returns its time.
-async fn point_after(cluster: &Cluster, time: Timestamp) -> Timestamp {
+pub(super) async fn point_after(cluster: &Cluster, time: Timestamp) -> Timestamp {
     until("a restore point", RECOVERY_TIMEOUT, || async {
         let mut admin = AdminServiceClient::new(connect(&cluster.address(1)).await?);
         let status = admin.backup_status(BackupStatusRequest {}).await?.into_inner();
@@ -113,10 +113,10 @@ async fn start_bank(cluster: &Cluster, api: &Api) -> Program {
     Program::python("bank", &cluster.address(1), &Vec::from_iter(accounts.iter().map(String::as_str)))
 }
 
-fn now() -> Timestamp {
+pub(super) fn now() -> Timestamp {
     SystemTime::now().into()
 }
 
-fn nanos(time: Timestamp) -> u128 {
+pub(super) fn nanos(time: Timestamp) -> u128 {
     SystemTime::try_from(time).expect("in range").duration_since(UNIX_EPOCH).expect("after 1970").as_nanos()
 }

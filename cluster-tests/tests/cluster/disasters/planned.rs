@@ -38,6 +38,7 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
     let writers = [1, 2, 3].map(|number| tokio::spawn(start_until_held(Api::once(&old.address(number)), number)));
     operator.repeat(&first_backup).await;
     operator.repeat(&last_backup).await;
+    wait_cli_error(&old, 1, &["resume"], "held read-only for a move").await;
     for number in new.numbers() {
         operator.set("NEW", new.node(number).dir.join("new")).run(&restore);
         operator.start(&start, new.node(number));
@@ -51,7 +52,7 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
         }
     }
     assert!(api.count("TaskQueue = 'unpolled'").await.expect("counted") > 0);
-    wait_cli_error(&old, 1, &["resume"], "held read-only for a move").await;
+    wait_cli_error(&old, 1, &["resume"], "has taken over").await;
     old.assert_no_node_exited();
 }
 

@@ -57,14 +57,15 @@ async fn a_running_source_prevents_the_resume_and_its_later_runs_are_marked_in_t
             sleep_for(Duration::from_millis(100)).await;
         }
     };
+    let request = ResumeClusterRequest { no_take_over: true, ..Default::default() };
     let refusal = tokio::select! {
-        outcome = admin.resume_cluster(ResumeClusterRequest::default()) => outcome.expect_err("the source runs"),
+        outcome = admin.resume_cluster(request) => outcome.expect_err("the source runs"),
         () = work => panic!("the check does not end"),
     };
     assert!(refusal.message().contains("it stored a restore point"), "{refusal}");
     source.kill_all();
     std::fs::remove_dir_all(source.node(1).dir.join("backups")).expect("writable");
-    assert!(stderr(&wait_cli_success(&cluster, 1, &["resume"]).await).contains("cannot check"));
+    assert!(stderr(&wait_cli_success(&cluster, 1, &["resume", "--no-take-over"]).await).contains("cannot check"));
 
     let request = ListArchivedWorkflowExecutionsRequest { namespace: NAMESPACE.into(), ..Default::default() };
     let mut runs = until("four archived runs", RECOVERY_TIMEOUT, || async {

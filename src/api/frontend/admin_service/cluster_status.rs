@@ -104,6 +104,7 @@ async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
         backup_warnings: backup.warnings,
         retention_warnings: super::retention::warnings(&view, time),
         migration_warnings: bristlecone_migrate::job::warnings(&view, time),
+        replaced_by: view.replaced_by().cloned(),
         ..ClusterStatusResponse::default()
     };
     let conclusions = ClusterView::new(&status);

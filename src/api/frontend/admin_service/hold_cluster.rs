@@ -14,7 +14,7 @@ pub(crate) async fn hold_cluster(
     deadline: Instant,
 ) -> Result<HoldClusterResponse> {
     admin.meta.catch_up().await?;
-    let wanted = Hold { since: None, is_read_only: request.read_only };
+    let wanted = Hold { is_read_only: request.read_only, ..Hold::default() };
     let cluster = admin.meta.call(meta_call::Kind::Hold(wanted), deadline).await?.cluster.unwrap_or_default();
     if !planted!(HoldNotFenced) {
         // The fence belongs to no namespace, so it waits behind no namespace's requests.
@@ -22,6 +22,10 @@ pub(crate) async fn hold_cluster(
             rejection.message = format!("the cluster is held only in part; repeat the command: {}", rejection.message);
             rejection
         })?;
+    }
+    if let Some(hold) = cluster.hold.filter(|hold| hold.is_read_only) {
+        // Every restore point from here on has all acknowledged writes, and says so.
+        admin.meta.call(meta_call::Kind::Hold(Hold { is_fenced: true, ..hold }), deadline).await?;
     }
     Ok(HoldClusterResponse { hold: cluster.hold })
 }

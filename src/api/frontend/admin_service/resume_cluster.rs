@@ -2,12 +2,12 @@
 //! runs that the operator may not expect. A restored cluster then continues the backup schedule of its source.
 
 mod expired;
+mod takeover;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_backup::agent::Purpose;
-use bristlecone_backup::{PointRef, PointSelector, Repository, format_time};
+use bristlecone_backup::{PointRef, PointSelector, format_time};
 use bristlecone_engine::metadata::backup;
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::reply;
@@ -36,11 +36,18 @@ pub(crate) async fn resume_cluster(
     deadline: Instant,
 ) -> Result<ResumeClusterResponse> {
     admin.meta.catch_up().await?;
-    let (view, mut notes) = (admin.meta.view(), Vec::new());
+    let mut notes = Vec::new();
+    if admin.meta.view().is_held()
+        && let Err(rejection) = admin.backup.check_takeovers().await
+    {
+        notes.push(format!("cannot check whether another cluster has taken over: {}", rejection.message));
+    }
+    let view = admin.meta.view();
     if request.allow_outbound && !view.is_clone() {
         return Err(reply::invalid_argument("--allow-outbound is only for a cluster that was restored with --clone"));
     }
-    notes.extend(expired::check(admin, &view, request, deadline).await?);
+    let intent = takeover::intent(&view, &request)?;
+    notes.extend(expired::check(admin, &view, &request, deadline).await?);
     match (view.hold().filter(|_| !request.force), &view.cluster.restore) {
         (Some(HoldKind::ReadOnly), _) => {
             return Err(reply::failed_precondition(
@@ -51,8 +58,9 @@ pub(crate) async fn resume_cluster(
         (Some(HoldKind::Restored), Some(restore)) if !restore.is_clone => {
             notes.extend(check_source(admin, restore).await?);
         }
-        (Some(HoldKind::Restored | HoldKind::Operator) | None, _) => {}
+        (Some(HoldKind::Restored | HoldKind::Operator | HoldKind::Replaced) | None, _) => {}
     }
+    let is_takeover_recorded = takeover::carry_out(admin, &view, intent, request.force, &mut notes, deadline).await?;
     if request.allow_outbound {
         admin.meta.call(meta_call::Kind::AllowOutbound(Done {}), deadline).await?;
     }
@@ -77,7 +85,7 @@ pub(crate) async fn resume_cluster(
     }
     admin.meta.catch_up().await?;
     let restore = admin.meta.view().cluster.restore.clone();
-    Ok(ResumeClusterResponse { was_held: view.is_held(), restore, notes, backup_destination })
+    Ok(ResumeClusterResponse { was_held: view.is_held(), restore, notes, backup_destination, is_takeover_recorded })
 }
 
 /// Sets the source's schedule if the new members can use its destination, and returns that URI.
@@ -101,6 +109,18 @@ async fn check_source(admin: &Admin, restore: &Restore) -> Result<Option<String>
         return Ok(None);
     }
     let source = &restore.source_cluster_id;
+    match takeover::successors(admin, source, &restore.source_backup_uri).await.as_deref() {
+        // An earlier call has stopped the source, which may still store points.
+        Ok([.., last]) if *last == admin.meta.view().cluster.cluster_id => return Ok(None),
+        Ok([.., last]) => {
+            return Err(reply::failed_precondition(format!(
+                "cluster {last} has already taken over from cluster {source}, and may run the same workflows. Stop \
+                 it for good, and pass --force"
+            )));
+        }
+        Ok([]) => {}
+        Err(error) => return Ok(Some(format!("cannot check that cluster {source} has stopped: {error:#}"))),
+    }
     match next_point(admin, restore).await {
         Ok(None) => Ok(None),
         Ok(Some(point)) => Err(reply::failed_precondition(format!(
@@ -115,9 +135,8 @@ async fn check_source(admin: &Admin, restore: &Restore) -> Result<Option<String>
 /// Waits until the source stores another point, or has been silent for long enough.
 async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<PointRef>> {
     let ctx = admin.backup.context();
-    let root = ctx.blobs.open(&restore.source_backup_uri.parse()?)?;
-    // Only names are listed, so no key is needed.
-    let source = Repository::new(&root, &restore.source_cluster_id, None, ctx.tasks.clone(), Arc::clone(&ctx.entropy));
+    let source = admin.backup.repository_of(&restore.source_cluster_id, &restore.source_backup_uri);
+    let source = source.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
     let newest = || {
         // A point that a wrong clock has dated in the future must not hide new ones.
         let present = PointSelector::Time(ctx.clock.wall().saturating_add(CLOCK_DIFFERENCE_MAX));
@@ -125,6 +144,12 @@ async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<P
         timeout(LIST_TIMEOUT, async move { source.find_point(&present).await })
     };
     let first = newest().await??;
+    if restore.read_only_since.is_some()
+        && let Ok(Ok(point)) = timeout(LIST_TIMEOUT, source.read_point(&first)).await
+    {
+        // The source has accepted no write since the restored point, unless its hold has ended.
+        return Ok((point.read_only_since != restore.read_only_since).then_some(first));
+    }
     let age = Duration::from_nanos(ctx.clock.wall().saturating_sub(first.time).try_into().unwrap_or(0));
     let silence = admin.backup.settings().point_interval().saturating_mul(MISSED_POINTS).min(SILENCE_MAX);
     let end = Instant::now() + silence.saturating_sub(age);

@@ -27,7 +27,7 @@ impl Actor {
         let Some(hold) = hold.filter(|hold| rejected_from(input).is_some_and(|mildest| *hold >= mildest)) else {
             return Some(message);
         };
-        if !self.passed_barrier {
+        if !self.passed_barrier && hold != HoldKind::Replaced {
             self.await_barrier(key, message);
         } else if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
             self.pending.reply(respond, reply::rejected(hold.rejection()));

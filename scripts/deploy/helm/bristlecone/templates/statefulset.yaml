@@ -159,6 +159,11 @@ spec:
             - --join={{ include "bristlecone.seeds" . }}
             - --replication-factor={{ .Values.bootstrap.replicationFactor }}
             - --replace-after={{ .Values.replaceAfter }}
+            {{- range $key, $flag := dict "of" "--standby-of" "cluster" "--standby-cluster-id" }}
+            {{- with get $.Values.standby $key }}
+            - {{ printf "%s=%s" $flag . | quote }}
+            {{- end }}
+            {{- end }}
             {{- range .Values.namespaces }}
             {{- $parts := compact (list .name .retention) }}
             {{- range $attribute, $type := .searchAttributes }}
@@ -231,7 +236,7 @@ spec:
             - {name: console, containerPort: 8233}
             {{- end }}
           # Only readiness depends on other nodes. Restarting a node that waits for a quorum would not help it.
-          {{- range $probe, $path := dict "startupProbe" "/healthz" "livenessProbe" "/healthz" "readinessProbe" "/readyz" }}
+          {{- range $probe, $path := dict "startupProbe" "/healthz" "livenessProbe" "/healthz" "readinessProbe" (empty .Values.standby.of | ternary "/readyz" "/readyz/standby") }}
           {{ $probe }}:
             httpGet: {path: {{ $path }}, port: metrics, scheme: {{ $scheme }}}
             {{- get $.Values $probe | toYaml | nindent 12 }}

@@ -43,6 +43,7 @@ is (list CONDITION_HOLDS CONDITION PATHS...). The path of a map stands for all i
   (list $values.archival.uri "archival.uri" "archival.default")
   (list $values.backup.uri "backup.uri" "backup.every" "backup.continuous" "backup.keep" "backup.fullEvery" "backup.verifyEvery" "backup.force")
   (list $values.restore.from "restore.from" "restore")
+  (list $values.standby.of "standby.of" "standby")
   (list (eq $values.spread.hosts "none") "spread.hosts=none" "affinity.podAntiAffinity") -}}
 {{- /* Templates cannot read values.yaml, so this is a link to it. */ -}}
 {{- $defaults := .Files.Get "defaults.yaml" | fromYaml -}}
@@ -121,7 +122,7 @@ is (list CONDITION_HOLDS CONDITION PATHS...). The path of a map stands for all i
 {{- range .Values.extraVolumeMounts -}}
 {{- $mounts = append $mounts (trimSuffix "/" .mountPath) -}}
 {{- end -}}
-{{- range $uri := concat (list .Values.archival.uri .Values.backup.uri .Values.restore.from) .Values.archival.allow -}}
+{{- range $uri := concat (list .Values.archival.uri .Values.backup.uri .Values.restore.from .Values.standby.of) .Values.archival.allow -}}
 {{- $isUsable := not (hasPrefix "file:" $uri) -}}
 {{- range $mounts -}}
 {{- $isUsable = or $isUsable (hasPrefix (printf "file://%s/" .) (printf "%s/" $uri)) -}}
@@ -129,6 +130,12 @@ is (list CONDITION_HOLDS CONDITION PATHS...). The path of a map stands for all i
 {{- if not $isUsable -}}
 {{- fail (printf "%s is not on a volume that all pods share. Set objectStorage.existingClaim, and use a URI below file:///mnt/bristlecone" $uri) -}}
 {{- end -}}
+{{- end -}}
+{{- if and .Values.standby.of (or .Values.restore.from .Values.backup.uri) -}}
+{{- fail "a standby takes neither restore.from nor backup.uri. When it has been promoted and resumed, remove `standby` and set backup.uri" -}}
+{{- end -}}
+{{- if and .Values.standby.of $replicas (ne $replicas $expect) -}}
+{{- fail (printf "all pods of a standby take part in its promotion. Set bootstrap.expect=%d, or add pods after the promotion" $replicas) -}}
 {{- end -}}
 {{- with .Values.restore -}}
 {{- if and .from (eq (empty .point) (empty .time)) -}}
@@ -164,6 +171,9 @@ is (list CONDITION_HOLDS CONDITION PATHS...). The path of a map stands for all i
 {{- range .spec.template.spec.initContainers }}{{ $restores = or $restores (eq .name "restore") }}{{ end -}}
 {{- if and $.Values.restore.from (not $restores) -}}
 {{- fail "a backup is restored into a new release, and never over an existing one. Remove `restore`, and see docs/operate/kubernetes.md" -}}
+{{- end -}}
+{{- if and $.Values.standby.of (not (contains "--standby-of=" (join " " $args))) -}}
+{{- fail "a standby is a new release with empty volumes, and never an existing cluster. Remove `standby`, and see docs/operate/kubernetes.md" -}}
 {{- end -}}
 {{- $hadCertificate := contains "--peer-cert=" (join " " $args) -}}
 {{- $hasCertificate := not (empty $.Values.nodeTls.existingCertificateSecret) -}}

@@ -33,11 +33,12 @@ const LINE_BYTES_MAX: usize = 300;
 pub(super) async fn check(
     admin: &Admin,
     view: &MetaView,
-    request: ResumeClusterRequest,
+    request: &ResumeClusterRequest,
     deadline: Instant,
 ) -> Result<Option<String>> {
     let point = view.cluster.restore.as_ref().filter(|it| it.resumed.is_none()).and_then(|it| it.point_time);
-    let Some(since) = point.or(view.cluster.hold.and_then(|hold| hold.since)).as_ref().map(nanos) else {
+    let held = view.cluster.hold.and_then(|hold| hold.since).or_else(|| view.replaced_by()?.time);
+    let Some(since) = point.or(held).as_ref().map(nanos) else {
         return Ok(None);
     };
     let (now, began) = (admin.clock.wall(), Instant::now());

@@ -31,7 +31,20 @@ rpcs! {
         ResumeCluster {
             types: ResumeClusterRequest => ResumeClusterResponse,
             handler: resume_cluster(request, deadline), status: Served, moving: Local,
-            permission: ClusterAdmin, audit: Always, ids: [force, allow_outbound, delete_expired], response: Actual,
+            permission: ClusterAdmin, audit: Always,
+            ids: [force, allow_outbound, delete_expired, take_over, no_take_over], response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        StandbyStatus {
+            types: StandbyStatusRequest => StandbyStatusResponse,
+            handler: standby_status(), status: Served, moving: Local,
+            permission: ClusterRead, audit: Never, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        PromoteStandby {
+            types: PromoteStandbyRequest => PromoteStandbyResponse,
+            handler: promote_standby(request), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, ids: [point_id, is_switchover, is_clone], response: Actual,
             scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
         }
         HoldCluster {

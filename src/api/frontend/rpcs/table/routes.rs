@@ -142,6 +142,8 @@ routes! {
         permission: Open, audit: Never, response: Actual, quota: Exempt, priority: Normal;
     READINESS = "bristlecone.http", "GetReadiness", Entrance::Metrics("/readyz");
         permission: Open, audit: Never, response: Actual, quota: Exempt, priority: Normal;
+    STANDBY_READINESS = "bristlecone.http", "GetStandbyReadiness", Entrance::Metrics("/readyz/standby");
+        permission: Open, audit: Never, response: Actual, quota: Exempt, priority: Normal;
 
     ADMIT_NODE = "bristlecone.node", "AdmitNode", Entrance::Peer;
         permission: ClusterAdmin, audit: Always, response: Actual, quota: Exempt, priority: Completion;

@@ -1,0 +1,279 @@
+//! Scenarios in which a standby follows a cluster, is promoted, and takes over.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_backup::{PointSelector, Repository};
+use bristlecone_objects::{Fault, Operation};
+use bristlecone_proto::admin::{HoldClusterRequest, ResumeClusterRequest, RunBackupRequest, ScheduleBackupRequest};
+use futures::future::try_join_all;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::restore::first_point;
+use super::splits::{split, widest};
+use super::{TestCluster, freeze_metadata, poll, until};
+use crate::backups;
+use crate::bank::{Bank, Transfer};
+use crate::clients::NAMESPACE;
+use crate::invariants::restore::{check_books, check_transfers};
+use crate::invariants::standby::{check_follower, check_promoted, point_of};
+use crate::lasting::LastingFault;
+use crate::nemesis::admin;
+use crate::node::SimNode;
+use crate::rng::Rng;
+use crate::standby::Site;
+
+/// A node changes its disk fewer times than this between the command and its first start as a member.
+const PROMOTION_WRITES: u64 = 72;
+/// This many consecutive seeds cover every write of a promotion, or every lasting fault.
+const SEEDS_FOR_ALL: usize = 6;
+
+/// A bank with a continuous backup.
+struct Primary {
+    cluster: TestCluster,
+    bank: Arc<Bank>,
+    repository: Repository,
+}
+
+/// The nodes keep losing power, through splits and new bases. The store fails midway through a step, and stays down
+/// while an operator at each node promotes the standby.
+pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
+    let primary = Primary::new(seed, 1).await?;
+    let (Primary { cluster, bank, repository }, world) = (&primary, &primary.cluster.world);
+    let workload = (bank.spawn_workers(), bank.spawn_clients());
+    let site = Site::start(world, repository.cluster_id(), if seed.is_multiple_of(3) { 5 } else { 3 })?;
+    let power_cuts = site.spawn_power_cuts();
+    primary.await_followers(&site.nodes).await?;
+    split(cluster, &widest(cluster)?).await?;
+    // This node must later catch up through a split and a new base at once.
+    world.crash(&site.nodes[0], true);
+    primary.take_base().await?;
+    primary.await_followers(&site.nodes[1..]).await?;
+    split(cluster, &widest(cluster)?).await?;
+    site.start_node(&site.nodes[0]);
+    primary.await_followers(&site.nodes).await?;
+
+    let mut rng = Rng::of(seed, "store faults");
+    world.blobs.set_faults(move |call| {
+        (call.operation == Operation::Get && call.name.ends_with(".log") && rng.per_mille(600)).then_some(Fault::Deny)
+    });
+    sleep(Duration::from_secs(8)).await;
+    drop((workload, power_cuts));
+    world.blobs.set_fault(Some(Fault::Fail));
+    site.replace_primary().await;
+    try_join_all(site.nodes.iter().map(|node| site.promote(node, false))).await?;
+    site.nodes.iter().for_each(|node| node.disk.cut_power_after(u64::from(u32::MAX)));
+    world.blobs.set_fault(None);
+    primary.finish(&site.nodes[0]).await
+}
+
+/// One node is down until its log has been pruned, and the store of another is corrupt.
+pub(super) async fn after_gap_and_corruption(seed: u64) -> anyhow::Result<()> {
+    let primary = Primary::new(seed, 1).await?;
+    let (Primary { cluster, repository, .. }, world) = (&primary, &primary.cluster.world);
+    let (site, node) = (primary.standby(3).await?, cluster.other(&[])?);
+    let (absent, old) = (&site.nodes[0], point_of(&site.nodes[0]).context("there is no point")?);
+    world.crash(absent, true);
+    primary.move_money().await?;
+    let keep = |keep_seconds| ScheduleBackupRequest { continuous: true, keep_seconds, ..Default::default() };
+    admin(world, &node).schedule_backup(keep(15)).await?;
+    let is_pruned = async || repository.all_points().await.is_ok_and(|all| all[0].base_id != old.base_id);
+    until("pruning", is_pruned).await?;
+    admin(world, &node).schedule_backup(keep(3_600)).await?;
+
+    world.blobs.set_faults(|call| (call.operation == Operation::Get && call.name.ends_with(".chunk")).then_some(Fault::Deny));
+    site.start_node(absent);
+    sleep(Duration::from_secs(20)).await;
+    ensure!(point_of(absent) == Some(old), "violated: standby: an unfinished load replaced the last good point");
+    absent.disk.cut_power_at(Some(("repair", seed % 16)));
+    world.blobs.set_fault(None);
+    site.nodes[1].flip_row(&mut Rng::of(seed, "row"));
+    // Reading the rows finds the fault, as the next scrub would.
+    drop(check_follower(&site.nodes[1], repository).await);
+    primary.move_money().await?;
+    primary.await_followers(&site.nodes).await?;
+    site.replace_primary().await;
+    try_join_all(site.nodes.iter().map(|node| site.promote(node, false))).await?;
+    primary.finish(absent).await
+}
+
+/// The first node, another one or all of them lose power at one write after another.
+pub(super) async fn promotion_with_power_cuts(seed: u64) -> anyhow::Result<()> {
+    let (primary, mut rng) = (Primary::new(seed, 1).await?, Rng::of(seed, "victims"));
+    primary.move_money().await?;
+    for writes in (0..PROMOTION_WRITES).skip(seed as usize % SEEDS_FOR_ALL).step_by(SEEDS_FOR_ALL) {
+        let site = primary.standby(3).await?;
+        site.replace_primary().await;
+        let victims = [0..1, 1..2, 0..3][rng.below(3) as usize].clone();
+        site.nodes[victims.clone()].iter().for_each(|node| node.disk.cut_power_after(writes));
+        let promoted = async {
+            site.promote(&site.nodes[rng.below(3) as usize], false).await?;
+            until("all members", async || site.nodes.iter().all(|node| node.is_ready())).await?;
+            check_promoted(&primary.cluster.world, &primary.repository).await
+        };
+        promoted.await.with_context(|| format!("violated: standby: nodes {victims:?} after {writes} writes"))?;
+    }
+    primary.cluster.check()
+}
+
+/// One node has a fault that never ends. The others must be promoted, and finish every workflow.
+pub(super) async fn promotion_with_lasting_faults(seed: u64) -> anyhow::Result<()> {
+    let (primary, mut rng) = (Primary::new(seed, 1).await?, Rng::of(seed, "victims"));
+    let world = &primary.cluster.world;
+    primary.move_money().await?;
+    world.has_balancer.store(true, std::sync::atomic::Ordering::Relaxed);
+    for fault in LastingFault::ALL.into_iter().skip(seed as usize % SEEDS_FOR_ALL).step_by(SEEDS_FOR_ALL) {
+        let (site, victim) = (primary.standby(3).await?, rng.below(3) as usize);
+        site.replace_primary().await;
+        let (faulty, healthy) = (Arc::clone(&site.nodes[victim]), &site.nodes[(victim + 1) % 3]);
+        let (world, delay) = (Arc::clone(world), rng.millis(0..=1_000) * u32::from(rng.per_mille(500)));
+        let _fault = JoinSet::from_iter([async move {
+            sleep(delay).await;
+            fault.apply(world, faulty).await;
+        }]);
+        let finished = async {
+            site.promote(healthy, false).await?;
+            primary.finish(healthy).await
+        };
+        finished.await.with_context(|| format!("violated: standby: {fault:?} at node {victim} after {delay:?}"))?;
+    }
+    Ok(())
+}
+
+/// A switchover waits for the primary's hold, and loses no acknowledged write.
+pub(super) async fn switchover(seed: u64) -> anyhow::Result<()> {
+    let primary = Primary::new(seed, 3).await?;
+    let (Primary { cluster, bank, .. }, site) = (&primary, primary.standby(3).await?);
+    let workload = (bank.spawn_workers(), bank.spawn_clients());
+    let hold = async {
+        sleep(Rng::of(seed, "hold").millis(5_000..=10_000)).await;
+        Ok(admin(&cluster.world, &cluster.other(&[])?).hold_cluster(HoldClusterRequest { read_only: true }).await?)
+    };
+    futures::try_join!(site.promote(&site.nodes[1], true), hold)?;
+    ensure!(site.take_over(false).await?, "the takeover is not recorded");
+    ensure!(backups::resume(&cluster.world).await.is_err(), "violated: takeover: both clusters were resumed");
+    drop(workload);
+    site.replace_primary().await;
+    let _workers = bank.spawn_workers();
+    let books = bank.close().await.context("violated: standby")?;
+    let moved: Vec<String> = books.values().flat_map(|books| &books.requested).map(Transfer::to_string).collect();
+    let lost = bank.writes().into_iter().find(|it| it.acknowledged.is_some() && !moved.contains(&it.message));
+    ensure!(lost.is_none() && !moved.is_empty(), "violated: standby: the switchover lost {lost:?}");
+    check_transfers(&books).context("violated: standby")
+}
+
+/// A store that is down stops no cluster, and does not let a replaced one run again.
+pub(super) async fn returning_primary(seed: u64) -> anyhow::Result<()> {
+    let primary = Primary::new(seed, 1).await?;
+    let (world, site) = (&primary.cluster.world, primary.standby(1).await?);
+    let stop = async || {
+        world.nodes().iter().for_each(|node| world.crash(node, true));
+        sleep(Duration::from_secs(1)).await;
+    };
+    let start = |store| {
+        world.blobs.set_fault(Some(store));
+        world.nodes().iter().for_each(|node| world.start(node));
+    };
+    stop().await;
+    start(Fault::Delay(Duration::from_secs(3_600)));
+    ensure!(primary.runs_within(30).await, "violated: takeover: an outage of the store stopped the cluster");
+    stop().await;
+    site.promote(&site.nodes[0], false).await?;
+    world.blobs.set_fault(Some(Fault::Fail));
+    ensure!(!site.take_over(true).await?, "the record cannot have been stored");
+    world.blobs.set_fault(None);
+    until("the record", async || primary.repository.takeovers().await.is_ok_and(|all| all.len() == 1)).await?;
+    for store in [Fault::Delay(Duration::from_secs(4)), Fault::Fail] {
+        start(store);
+        ensure!(!primary.runs_within(25).await, "violated: takeover: the replaced cluster ran after its start");
+        stop().await;
+    }
+    Ok(())
+}
+
+/// A primary whose metadata can no longer change still stops.
+pub(super) async fn running_primary(seed: u64) -> anyhow::Result<()> {
+    let primary = Primary::new(seed, 3).await?;
+    let site = primary.standby(1).await?;
+    site.promote(&site.nodes[0], false).await?;
+    primary.cluster.world.nodes().iter().try_for_each(|node| freeze_metadata(node))?;
+    ensure!(primary.runs_within(10).await, "violated: takeover: a promotion alone stopped the primary");
+    ensure!(site.take_over(true).await?, "the takeover is not recorded");
+    ensure!(!primary.runs_within(10).await, "violated: takeover: both clusters run");
+    Ok(())
+}
+
+impl Primary {
+    async fn new(seed: u64, shards: u32) -> anyhow::Result<Self> {
+        let cluster = TestCluster::new(seed, shards).await?;
+        let bank = Bank::new(&cluster.world);
+        bank.open_accounts().await?;
+        let repository = backups::schedule(&cluster.world).await?;
+        first_point(&repository).await?;
+        Ok(Self { cluster, bank, repository })
+    }
+
+    async fn standby(&self, size: u32) -> anyhow::Result<Site> {
+        let site = Site::start(&self.cluster.world, self.repository.cluster_id(), size)?;
+        self.await_followers(&site.nodes).await.map(|()| site)
+    }
+
+    /// Returns when there is a point with transfers in flight.
+    async fn move_money(&self) -> anyhow::Result<()> {
+        let _workload = (self.bank.spawn_workers(), self.bank.spawn_clients());
+        sleep(Duration::from_secs(1)).await;
+        let before = first_point(&self.repository).await?;
+        until("a point", async || self.repository.find_point(&PointSelector::Latest).await.is_ok_and(|it| it != before))
+            .await
+    }
+
+    /// The first uploads fail, so that the chunks reflect entries that the log has too.
+    async fn take_base(&self) -> anyhow::Result<()> {
+        let (world, before) = (&self.cluster.world, first_point(&self.repository).await?);
+        let end = Instant::now() + Duration::from_secs(3);
+        world.blobs.set_faults(move |call| (call.name.ends_with(".chunk") && Instant::now() < end).then_some(Fault::Fail));
+        let request = RunBackupRequest { destination: backups::URI.into(), full: true };
+        admin(world, &self.cluster.other(&[])?).run_backup(request).await?;
+        until("a base", async || first_point(&self.repository).await.is_ok_and(|it| it.base_id != before.base_id)).await
+    }
+
+    /// Waits until these nodes have the point that is the newest now, and checks their rows.
+    async fn await_followers(&self, nodes: &[Arc<SimNode>]) -> anyhow::Result<()> {
+        let newest = first_point(&self.repository).await?;
+        for node in nodes {
+            let followed = until("a follower", async || point_of(node).is_some_and(|it| it.id >= newest.id)).await;
+            self.cluster.check().and(followed).context("violated: standby")?;
+            check_follower(node, &self.repository).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks the promoted cluster, resumes it through `node`, and lets every transfer finish there.
+    async fn finish(&self, node: &Arc<SimNode>) -> anyhow::Result<()> {
+        let world = &self.cluster.world;
+        let point = check_promoted(world, &self.repository).await?;
+        let request = ResumeClusterRequest { force: true, ..Default::default() };
+        until("the resume", async || admin(world, node).resume_cluster(request.clone()).await.is_ok()).await?;
+        let _workers = self.bank.spawn_workers();
+        check_books(&self.bank.close().await.context("violated: standby")?, &point, &self.bank.writes())?;
+        self.cluster.check()
+    }
+
+    /// Returns whether any node accepts a write or dispatches a task.
+    async fn runs_within(&self, seconds: u64) -> bool {
+        let attempts = async {
+            for (number, node) in self.cluster.world.nodes().iter().cycle().enumerate() {
+                let (api, name) = (self.cluster.api(node), format!("note-{number}"));
+                if self.bank.signal_through(api.clone(), "account-0", &name).await.is_ok()
+                    || matches!(timeout(Duration::from_millis(200), poll(&api, NAMESPACE)).await, Ok(Ok(_)))
+                {
+                    return;
+                }
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(Duration::from_secs(seconds), attempts).await.is_ok()
+    }
+}

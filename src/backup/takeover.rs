@@ -1,0 +1,83 @@
+//! Takeover records, with which a successor stops the cluster that it replaces.
+//!
+//! # Contract
+//! A record is sealed like any other object. So with a backup key, permission to write to the store is not enough to
+//! stop a cluster. Pruning never deletes a record.
+
+use bristlecone_engine::metadata::backup::TAKEOVERS_MAX;
+use bristlecone_objects::frame::{HEADER_BYTES, Header};
+use bristlecone_proto::Message;
+use bristlecone_proto::backup::Takeover;
+
+use super::names::TAKEOVERS;
+use super::{Error, PointSelector, Repository};
+
+const SUFFIX: &str = ".takeover";
+
+/// The parsed name of a takeover record. Unlike its content, it is not authenticated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TakeoverRef {
+    /// As in `Takeover`.
+    pub id: String,
+    /// The cluster that has taken over.
+    pub successor_id: String,
+}
+
+impl Repository {
+    /// Lists the cluster's takeover records, oldest first.
+    ///
+    /// # Errors
+    /// [`Error::Store`].
+    pub async fn takeovers(&self) -> Result<Vec<TakeoverRef>, Error> {
+        let parse = |key: &str| {
+            let (id, successor_id) = key.rsplit('/').next()?.strip_suffix(SUFFIX)?.split_once('_')?;
+            Some(TakeoverRef { id: id.to_owned(), successor_id: successor_id.to_owned() })
+        };
+        Ok(self.store.list(TAKEOVERS, None, TAKEOVERS_MAX).await?.iter().filter_map(|it| parse(&it.key)).collect())
+    }
+
+    /// Passes each valid record to `found`, except the `known` ones.
+    ///
+    /// # Errors
+    /// The listing failed, or a record cannot be read. One such record does not hide the others.
+    pub async fn find_takeovers(&self, known: &[Takeover], mut found: impl FnMut(Takeover)) -> Result<(), Error> {
+        let mut outcome = Ok(());
+        for name in self.takeovers().await? {
+            if known.iter().all(|known| known.id != name.id) {
+                outcome = outcome.and(self.get_message(&key(&name.id, &name.successor_id)).await.map(&mut found));
+            }
+        }
+        outcome
+    }
+
+    /// Stores a record, with the key of the cluster's newest point. Idempotent.
+    ///
+    /// # Errors
+    /// [`Error::NoMatch`] if the cluster has no backups here, [`Error::Key`] if that key is missing, or
+    /// [`Error::Store`].
+    pub async fn put_takeover(&self, record: &Takeover) -> Result<(), Error> {
+        let (newest, mut sealing) = (self.find_point(&PointSelector::Latest).await?.key(), self.clone());
+        // A corrupt point must not prevent the record, so this node's own key is the fallback.
+        if let Ok(header) = Header::decode(&newest, &self.get_prefix(&newest, HEADER_BYTES).await?) {
+            let with_key = |id: String| {
+                let keys = self.keys.as_ref().and_then(|keys| keys.encrypting_with(&id));
+                keys.ok_or_else(|| Error::Key(format!("--backup-key-file lacks that cluster's key {id}")))
+            };
+            sealing.keys = header.key.map(|id| with_key(id.to_string())).transpose()?;
+        }
+        let content = record.encode_to_vec();
+        sealing.put(&key(&record.id, &record.successor_id), move || content.into()).await.map(drop)
+    }
+
+    /// Deletes a record.
+    ///
+    /// # Errors
+    /// [`Error::Store`].
+    pub async fn delete_takeover(&self, record: &Takeover) -> Result<(), Error> {
+        Ok(self.store.delete(&key(&record.id, &record.successor_id)).await?)
+    }
+}
+
+fn key(id: &str, successor_id: &str) -> String {
+    format!("{TAKEOVERS}/{id}_{successor_id}{SUFFIX}")
+}

@@ -1,0 +1,62 @@
+//! `bristlecone standby`: inspects and promotes the nodes that follow a backup.
+
+mod promote;
+mod status;
+
+use bristlecone_proto::backup::PromotedCluster;
+use serde_json::{Value, json};
+
+use super::Outcome;
+use super::cluster::client::Target;
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Command {
+    /// Show each node's restore point and lag, and any problems.
+    ///
+    /// Exits with code 2 if there are problems.
+    Status(Target),
+    /// Turn the standby into a cluster, at its newest restore point.
+    ///
+    /// Needs a majority of the standby's nodes, and is safe to repeat. It does not affect the primary. The new cluster
+    /// runs no workflows until `cluster resume`.
+    Promote(promote::Args),
+}
+
+pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
+    super::serve::block_on(async {
+        match command {
+            Command::Status(target) => status::run(target).await,
+            Command::Promote(args) => promote::run(args).await,
+        }
+    })
+}
+
+/// Describes the outcome of a promotion, and the next step.
+fn cluster_text(cluster: &PromotedCluster) -> String {
+    let restore = cluster.restore.clone().unwrap_or_default();
+    let (id, source, time) = (&cluster.cluster_id, &restore.source_cluster_id, restore.point_time.unwrap_or_default());
+    let content = match restore.read_only_since {
+        Some(_) => "It has every write: that cluster was read-only".to_owned(),
+        None => format!("It has the writes that were acknowledged before {time}"),
+    };
+    let next = match restore.resumed {
+        Some(resumed) => format!("It was resumed at {resumed}."),
+        None if restore.is_clone => "It is a clone, and is held. Next:\n  bristlecone cluster resume".to_owned(),
+        None => format!("It is held. Start its workers, and then:\n  bristlecone cluster resume --take-over {source}"),
+    };
+    format!("cluster {id} was created from point {} of cluster {source}\n{content}.\n{next}", restore.point_id)
+}
+
+fn cluster_json(cluster: &PromotedCluster) -> Value {
+    let restore = cluster.restore.clone().unwrap_or_default();
+    json!({
+        "cluster_id": cluster.cluster_id,
+        "source_cluster_id": restore.source_cluster_id,
+        "point": restore.point_id,
+        "time": restore.point_time.map(|time| time.to_string()),
+        "has_every_write": restore.read_only_since.is_some(),
+        "clone": restore.is_clone,
+        "resumed": restore.resumed.is_some(),
+        "replicas": cluster.replicas_min,
+    })
+}

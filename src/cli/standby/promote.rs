@@ -1,0 +1,125 @@
+//! `bristlecone standby promote`: turns a standby into a held cluster.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use bristlecone_base::retry::{RetryPolicy, is_transient};
+use bristlecone_proto::admin::{PromoteStandbyRequest, StandbyStatusRequest, StandbyStatusResponse};
+use bristlecone_proto::backup::PromotedCluster;
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::status::{age, problems};
+use super::{cluster_json, cluster_text};
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::cluster::client::{Target, rpc_error, wait_with_retries};
+use crate::cluster::view::period;
+use crate::confirm::Confirmation;
+use crate::output::{self, print_json, print_line};
+
+/// One call is five rounds among the nodes, any of which may wait for a silent one.
+const CALL_TIMEOUT: Duration = Duration::from_secs(40);
+const RETRY: RetryPolicy = RetryPolicy::constant("command", Duration::from_millis(500));
+/// A wait that ends sooner than this is not worth a line.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+/// A busy primary has a newer point than this, unless it has failed or its backups have.
+const OLD_POINT_SECONDS: i64 = 60;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Lose nothing: wait for the last point of a primary that `cluster hold --read-only` has stopped.
+    #[arg(long)]
+    switchover: bool,
+    /// Make a copy for a rehearsal, as `backup restore --clone` does. It can never take over from the primary.
+    #[arg(long)]
+    clone: bool,
+    /// How long to wait for the cluster.
+    #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = crate::duration::timeout)]
+    timeout: Duration,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let mut admin = args.target.connect(CALL_TIMEOUT).await?;
+    let status = wait_with_retries(args.timeout, async |_| admin.standby_status(StandbyStatusRequest {}).await).await?;
+    if status.cluster.is_none() {
+        problems(&status).iter().for_each(output::warn);
+        args.confirmation.ask(summary(&args, &status)?).await?;
+    }
+    let point_id = status.point.map(|point| point.id).unwrap_or_default();
+    let request = PromoteStandbyRequest { point_id, is_switchover: args.switchover, is_clone: args.clone };
+    let cluster = await_cluster(&args, request).await?;
+    if cluster.replicas_min < status.quorum.min(2) {
+        output::warn(
+            "only one node had this point. If you can, wait for `bristlecone cluster health` before you resume",
+        );
+    }
+    match args.target.output {
+        Output::Json => print_json(&cluster_json(&cluster)),
+        Output::Table => print_line(cluster_text(&cluster)),
+    }
+    Ok(Outcome::Done)
+}
+
+/// Says what the promotion would lose.
+fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String> {
+    let point = status.point.clone().context("no node of the standby has loaded a restore point yet")?;
+    let (id, point) = (point.id, point.content.unwrap_or_default());
+    let (time, age) = (point.time.unwrap_or_default(), age(status, point.time).unwrap_or(0));
+    let mut lines = vec![format!(
+        "The standby stops following cluster {} for good. Its newest point is {id}, which is {} old.",
+        point.cluster_id,
+        period(age)
+    )];
+    if args.clone {
+        lines.push("It becomes a clone, and can then no longer serve for a failover.".into());
+    } else if args.switchover {
+        lines.push("The promotion waits for the primary's last point, and loses nothing.".into());
+    } else if point.read_only_since.is_some() {
+        lines.push("The primary was read-only then, so nothing is lost unless it has been resumed since.".into());
+    } else {
+        lines.push(format!("The writes that it acknowledged after {time} are lost, and later activities run again."));
+        let hint = "If the primary accepted writes for long after that, and its disks survive, `bristlecone cluster \
+                    recover` loses less.";
+        lines.extend((age > OLD_POINT_SECONDS).then(|| hint.to_owned()));
+    }
+    Ok(lines.join("\n"))
+}
+
+/// Repeats the call, on new connections, because the node changes from a standby into a member meanwhile.
+async fn await_cluster(args: &Args, request: PromoteStandbyRequest) -> anyhow::Result<PromotedCluster> {
+    let mut retries = RETRY.begin().until(Instant::now() + args.timeout);
+    let (mut last, mut unreported_since) = (String::new(), None);
+    loop {
+        let reason = match args.target.connect(CALL_TIMEOUT).await {
+            Err(error) => format!("{error:#}"),
+            Ok(mut admin) => match admin.promote_standby(request.clone()).await.map(tonic::Response::into_inner) {
+                Ok(response) => match response.cluster {
+                    Some(cluster) => return Ok(cluster),
+                    None => format!("waiting for {}", response.waiting_for),
+                },
+                // A node that restarts breaks its connections, which has several codes.
+                Err(status)
+                    if is_transient(&status)
+                        || matches!(status.code(), Code::Unknown | Code::Internal | Code::Cancelled) =>
+                {
+                    rpc_error(status).to_string()
+                }
+                Err(status) => return Err(rpc_error(status)),
+            },
+        };
+        if !retries.has_next() {
+            bail!("the promotion is unfinished ({reason}); repeat the command to continue it");
+        }
+        if reason != last {
+            (last, unreported_since) = (reason, Some(Instant::now()));
+        } else if unreported_since.take_if(|since| since.elapsed() >= REPORT_AFTER).is_some() {
+            output::note(&last);
+        }
+        retries.pause().await;
+    }
+}

@@ -1,0 +1,95 @@
+//! Keeps a replaced node from serving after a start. `src/backup/agent/takeover.rs` watches while it runs.
+//!
+//! # Contract
+//! The `takeovers` file has the records that the node has found, and the backup store to look in. The state store
+//! cannot have that role: after a crash, it lacks its last rows until the log is replayed. A start looks in the backup
+//! store before it opens any group, so a delay never keeps a shard from being served by others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use bristlecone_backup::{Error, Repository};
+use bristlecone_base::retry::RetryPolicy;
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_proto::backup::{KnownTakeovers, Takeover, Target};
+use bristlecone_storage::planted;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::identity::DataDir;
+use super::ports::Ports;
+use super::{Env, NodeConfig};
+
+/// How long a start waits for the store. In a site that has just returned, the network may come up after the node.
+const START_WAIT: Duration = Duration::from_secs(10);
+const RETRY: RetryPolicy = RetryPolicy::constant("takeover", Duration::from_secs(1));
+
+/// Returns the takeover records of a member that is starting: the known ones, and those that it finds within 10 s.
+///
+/// # Errors
+/// The data directory is unreadable or corrupt.
+pub(super) async fn find(config: &NodeConfig, env: &Env, ports: &Ports) -> anyhow::Result<Vec<Takeover>> {
+    let dir = env.data_dir(config)?;
+    let Some(identity) = dir.identity()?.filter(|_| !planted!(TakeoverUncheckedAtStart)) else { return Ok(Vec::new()) };
+    let KnownTakeovers { target, mut records } = dir.takeovers()?;
+    // The file may be left from another node that used this directory.
+    records.retain(|record| record.cluster_id == identity.cluster_id);
+    if let Some(target) = target {
+        ports.report("looking for a takeover record in the backup store");
+        if let Err(error) = look(config, env, &target, &identity.cluster_id, &mut records).await {
+            tracing::warn!("cannot check whether another cluster has taken over; starting anyway: {error:#}");
+        }
+    }
+    Ok(records)
+}
+
+/// Keeps the file current, until the node stops.
+pub(super) async fn keep_saved(dir: DataDir, env: Env, mut views: watch::Receiver<Arc<MetaView>>) {
+    let (mut saved, dir, mut was_replaced) = (dir.takeovers().unwrap_or_default(), Arc::new(dir), false);
+    loop {
+        let view = views.borrow_and_update().clone();
+        if let Some(Takeover { successor_id, .. }) = view.replaced_by().filter(|_| !was_replaced) {
+            tracing::error!(successor = successor_id, "another cluster has taken over; running no workflows");
+        }
+        was_replaced = view.replaced_by().is_some();
+        // A view that has never had a destination may just be stale.
+        let target = if view.backup.configured.is_some() { &view.backup.target } else { &saved.target };
+        let known = KnownTakeovers { target: target.clone(), records: view.takeovers.to_vec() };
+        if known != saved {
+            let (dir, written) = (Arc::clone(&dir), known.clone());
+            if let Err(error) = env.tasks.blocking(move || dir.write_takeovers(&written)).await {
+                tracing::warn!("cannot save the takeover records; will retry: {error:#}");
+                RETRY.begin().pause().await;
+                continue;
+            }
+            saved = known;
+        }
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn look(
+    config: &NodeConfig,
+    env: &Env,
+    target: &Target,
+    cluster_id: &str,
+    records: &mut Vec<Takeover>,
+) -> anyhow::Result<()> {
+    let keys = (!target.key_id.is_empty()).then(|| config.backup_keys.clone().context("--backup-key-file is missing"));
+    let root = env.blobs.open(&target.uri.parse()?)?;
+    let repository = Repository::new(&root, cluster_id, keys.transpose()?, env.tasks.clone(), Arc::clone(&env.entropy));
+    let deadline = Instant::now() + START_WAIT;
+    let mut retries = RETRY.begin().until(deadline);
+    loop {
+        let known = records.clone();
+        let outcome = timeout_at(deadline, repository.find_takeovers(&known, |found| records.push(found))).await;
+        match outcome.context("the store did not respond in time")? {
+            // Missing credentials count too, because their provider may be starting.
+            Err(Error::Store(_) | Error::Refused(_)) if retries.has_next() => retries.pause().await,
+            outcome => return Ok(outcome?),
+        }
+    }
+}
