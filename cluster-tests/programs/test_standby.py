@@ -117,6 +117,7 @@ def test_a_corrupt_log_leaves_the_last_good_point_until_there_is_a_new_base(site
     primary.kill_all()
     for segment in set(sites.bucket.rglob("*.log")) - intact:
         segment.write_bytes(segment.read_bytes()[:-4] + b"rot!")
+    # The base that `write` has taken would lead past the damage.
     for point in sites.bucket.rglob("*_run.point"):
         point.unlink()
     early.await_problem("corrupt")
@@ -124,7 +125,7 @@ def test_a_corrupt_log_leaves_the_last_good_point_until_there_is_a_new_base(site
     assert early.get("/readyz/standby") == "standby"
     early.promote()
     assert early.ids() == ["first"]
-    eventually(lambda: "standby_promot" not in early.get("/metrics"), "the standby's series to end")
+    eventually(lambda: "\nstandby_" not in early.get("/metrics"), "the standby's series to end")
 
     primary.start_all()
     primary.cli("backup", "run", "--full")
@@ -180,6 +181,17 @@ def test_a_standby_follows_one_cluster_and_a_primary_has_one_successor(sites):
     foreign.write("unaffected")
 
 
+def test_an_abandoned_switchover_is_not_finished_at_its_old_point(sites):
+    primary, standby = sites.primary(), sites.standby()
+    standby.follow()
+    primary.cli("cluster", "hold", "--read-only")
+    assert standby.promote("--switchover")["has_every_write"]
+    primary.cli("cluster", "resume", "--force")
+    primary.write("second")
+    primary.kill_all()
+    assert "To lose the writes" in standby.cli("cluster", "resume", "--take-over", primary.id, succeeds=False)
+
+
 def test_a_directory_of_a_standby_is_not_mistaken_for_an_empty_one(sites):
     sites.primary()
     standby = sites.standby()
@@ -199,7 +211,7 @@ def test_a_newer_backup_asks_for_an_upgrade(sites):
     primary.kill_all()
     primary.extra_flags["test-feature-level"] = True
     primary.start_all()
-    eventually(lambda: primary.cli("cluster", "upgrade", "finalize", "--yes"), "the upgrade")
+    eventually(lambda: primary.cli("cluster", "upgrade", "finalize"), "the upgrade")
     primary.write("second")
     standby.await_problem("feature level")
     standby.promote()

@@ -72,7 +72,7 @@ impl Repository {
         self.plan(name, point, &base).await
     }
 
-    /// Plans the way to a point for a reader that has the rows of an `earlier` one. The plan has no chunks, whatever the
+    /// Plans the way to a point for a reader that has the rows of an `earlier` one. It has no chunks, whatever the
     /// point's base, and only the log between the two points is listed.
     ///
     /// # Errors

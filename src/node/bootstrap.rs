@@ -233,6 +233,7 @@ pub(super) async fn open_groups(
 pub(super) async fn finish_founding(
     ports: &Ports,
     meta: &Meta,
+    groups: &Groups,
     levels: &NodeLevels,
     identity: &NodeIdentity,
 ) -> anyhow::Result<()> {
@@ -250,6 +251,7 @@ pub(super) async fn finish_founding(
             initialized.map(drop).context("the meta group has stopped")?;
         }
         () = keep_initializing(meta, founding) => {}
+        () = keep_yielding_shards(groups, identity.node_id) => {}
     }
     // Keep the `Founding` for first members that have not asked for it yet.
     let founding = has_others.then(|| founding.clone());
@@ -267,6 +269,21 @@ async fn keep_initializing(meta: &Meta, founding: &Founding) {
             tracing::info!(reason = rejection.message, "failed to write the initial metadata; will retry");
         }
         retries.pause().await;
+    }
+}
+
+/// Gives away the shards that this node leads; never returns. Without the metadata it cannot serve them, and if no peer
+/// can connect to it, that never ends.
+async fn keep_yielding_shards(groups: &Groups, me: u64) {
+    loop {
+        tokio::time::sleep(INITIALIZE_TIMEOUT).await;
+        for shard in groups.list().into_iter().filter(|group| group.id() != META_GROUP) {
+            for voter in shard.status().voters.into_iter().filter(|voter| *voter != me) {
+                if shard.leadership().borrow().is_local {
+                    drop(shard.transfer_leader(voter).await);
+                }
+            }
+        }
     }
 }
 

@@ -303,7 +303,7 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     tokio::select! {
         biased;
         error = failure(&mut fatal, &env) => return Err(error.into()),
-        founded = bootstrap::finish_founding(&ports, meta, &levels, &identity) => founded?,
+        founded = bootstrap::finish_founding(&ports, meta, &reconciler.groups, &levels, &identity) => founded?,
     }
     standby::finish(&config, &env)?;
     let (listeners, collector) = ports.finish_startup();

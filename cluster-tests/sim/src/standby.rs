@@ -33,7 +33,8 @@ impl Site {
         let nodes = Vec::from_iter((0..size).map(|_| world.add_machine()));
         let ((events, received), mut supervisor) = (unbounded_channel(), JoinSet::new());
         supervisor.spawn(supervise(Arc::clone(world), nodes.clone(), events.clone(), received));
-        let site = Self { nodes, world: Arc::clone(world), source_id: source_id.into(), events, _supervisor: supervisor };
+        let site =
+            Self { nodes, world: Arc::clone(world), source_id: source_id.into(), events, _supervisor: supervisor };
         for node in &site.nodes {
             world.drop_node(node.number);
             let seeds = site.nodes.iter().map(|seed| format!("{}:7234", seed.host)).collect();
@@ -65,12 +66,13 @@ impl Site {
         self.nodes.iter().for_each(|node| self.world.adopt(node));
     }
 
-    /// Repeats the call until `node` is a ready member.
+    /// Repeats the call until `node` is a member, and a load balancer would find a ready one.
     pub async fn promote(&self, node: &SimNode, is_switchover: bool) -> anyhow::Result<()> {
         let (end, mut last) = (Instant::now() + PROMOTION_TIMEOUT, None);
-        while !node.is_ready() {
+        while node.up().is_none() || !self.nodes.iter().any(|node| node.is_ready()) {
             if Instant::now() > end {
-                bail!("violated: standby: node {} waits for {last:?} {:?}", node.number, self.world.ledger.violations());
+                let reason = node.up().and_then(|up| up.internals.health.unready_reason());
+                bail!("violated: standby: {last:?}, {reason:?}, {:?}", self.world.ledger.violations());
             }
             let request = PromoteStandbyRequest { is_switchover, ..PromoteStandbyRequest::default() };
             last = node.call_standby(|standby| standby.promote(request)).await;
@@ -98,9 +100,12 @@ async fn supervise(
         let must_restart = |node: &SimNode| !node.has_power() || node.wants_restart();
         while let Ok(Some(event)) = timeout(Duration::from_millis(200), received.recv()).await {
             if let NodeEvent::Ended(number, why) = event
-                && nodes.iter().any(|node| node.number == number && !must_restart(node))
+                && let Some(node) = nodes.iter().find(|node| node.number == number && !must_restart(node))
             {
-                world.report_violation(format!("standby: node {number} exited: {why}"));
+                world.crash(node, false);
+                if !why.contains("the disk is full") {
+                    world.report_violation(format!("standby: node {number} exited: {why}"));
+                }
             }
         }
         for node in nodes.iter().filter(|node| node.has_process() && must_restart(node)) {

@@ -56,25 +56,19 @@ impl BackupAgent {
         }
     }
 
-    /// Stores a record, and removes it from the metadata. Returns `false` if the replaced cluster has no backups at that
-    /// place, where it would therefore never look.
+    /// Stores a record, and removes it from the metadata.
     ///
     /// # Errors
-    /// The store or the metadata cannot be written. The nodes keep trying.
-    pub fn write_takeover(&self, takeover: UnwrittenTakeover) -> BoxFuture<'_, Result<bool>> {
+    /// The store or the metadata cannot be written, or the replaced cluster's backups are not there, as on a volume
+    /// that is not mounted. The nodes keep trying.
+    pub fn write_takeover(&self, takeover: UnwrittenTakeover) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let record = takeover.record.clone().unwrap_or_default();
             let repository = self.repository_of(&record.cluster_id, &takeover.uri)?;
-            let put = async {
-                match repository.put_takeover(&record).await {
-                    Err(Error::NoMatch(_)) => Ok(false),
-                    outcome => outcome.map(|()| true),
-                }
-            };
-            let is_stored = in_time(put).await?;
-            tracing::info!(replaced = record.cluster_id, uri = takeover.uri, is_stored, "finished a takeover");
+            in_time(repository.put_takeover(&record)).await?;
+            tracing::info!(replaced = record.cluster_id, uri = takeover.uri, "stored a takeover record");
             let remove = backup::call(change::Kind::RemoveTakeover(takeover));
-            self.ctx.meta.call(remove, Instant::now() + STORE_TIMEOUT).await.map(|_| is_stored)
+            self.ctx.meta.call(remove, Instant::now() + STORE_TIMEOUT).await.map(drop)
         })
     }
 

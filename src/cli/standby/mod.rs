@@ -36,7 +36,7 @@ fn cluster_text(cluster: &PromotedCluster) -> String {
     let restore = cluster.restore.clone().unwrap_or_default();
     let (id, source, time) = (&cluster.cluster_id, &restore.source_cluster_id, restore.point_time.unwrap_or_default());
     let content = match restore.read_only_since {
-        Some(_) => "It has every write: that cluster was read-only".to_owned(),
+        Some(since) => format!("It has every write, unless that cluster's read-only hold of {since} has ended"),
         None => format!("It has the writes that were acknowledged before {time}"),
     };
     let next = match restore.resumed {

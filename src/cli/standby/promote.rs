@@ -71,7 +71,7 @@ fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String
     let (id, point) = (point.id, point.content.unwrap_or_default());
     let (time, age) = (point.time.unwrap_or_default(), age(status, point.time).unwrap_or(0));
     let mut lines = vec![format!(
-        "The standby stops following cluster {} for good. Its newest point is {id}, which is {} old.",
+        "A promoted standby cannot follow cluster {} again. Its newest point is {id}, which is {} old.",
         point.cluster_id,
         period(age)
     )];
@@ -82,7 +82,7 @@ fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String
     } else if point.read_only_since.is_some() {
         lines.push("The primary was read-only then, so nothing is lost unless it has been resumed since.".into());
     } else {
-        lines.push(format!("The writes that it acknowledged after {time} are lost, and later activities run again."));
+        lines.push(format!("The primary's writes after {time} are lost, and later activities run again."));
         let hint = "If the primary accepted writes for long after that, and its disks survive, `bristlecone cluster \
                     recover` loses less.";
         lines.extend((age > OLD_POINT_SECONDS).then(|| hint.to_owned()));

@@ -94,12 +94,16 @@ fn print_table(status: &StandbyStatusResponse, problems: &[String]) {
         ]);
     }
     print_line(shown);
-    if is_read_only(status) {
+    if is_read_only(status) && problems.is_empty() {
         print_line(
             "\nThe primary is read-only. Finish the switchover with `bristlecone standby promote --switchover`.",
         );
     }
-    print_line(if problems.is_empty() { "\nThere are no problems." } else { "\nProblems:" });
+    print_line(if problems.is_empty() {
+        "\nThere are no problems."
+    } else {
+        "\nProblems (see docs/operate/standby.md):"
+    });
     for problem in problems {
         print_line(format_args!("  {problem}"));
     }

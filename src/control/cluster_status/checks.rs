@@ -28,7 +28,13 @@ pub(super) fn faults(view: &ClusterView, status: &ClusterStatusResponse, criteri
     let nodes = view.current_members().filter_map(|node| node_fault(view, status, node));
     let reported = reports(status).flat_map(|report| reported_faults(view, status, report));
     let groups = view.groups.iter().flat_map(|group| [leadership_faults(view, group), replica_faults(view, group)]);
-    lost.chain(nodes)
+    let replaced = status.replaced_by.iter().map(|takeover| {
+        let (successor, time) = (&takeover.successor_id, takeover.time.unwrap_or_default());
+        let summary = format!("replaced: cluster {successor} took over at {time}, so this one runs no workflows");
+        kinds::REPLACED.found(summary)
+    });
+    lost.chain(replaced)
+        .chain(nodes)
         .chain(reported)
         .chain(under_replication(view, criteria))
         .chain(groups.flatten())

@@ -51,12 +51,7 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
 }
 
 fn hold(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
-    if let Some(takeover) = &status.replaced_by {
-        let (successor, time) = (&takeover.successor_id, takeover.time.unwrap_or_default());
-        let summary = format!("replaced: cluster {successor} took over at {time}, so this one runs no workflows");
-        return Some(kinds::REPLACED.found(summary));
-    }
-    let cluster = status.cluster.as_ref()?;
+    let cluster = status.cluster.as_ref().filter(|_| status.replaced_by.is_none())?;
     if let Some(hold) = cluster.hold {
         let summary = format!("held: an operator stopped all workflows at {}", hold.since.unwrap_or_default());
         return Some(match hold.is_read_only {

@@ -22,6 +22,7 @@ use crate::invariants::standby::{check_follower, check_promoted, point_of};
 use crate::lasting::LastingFault;
 use crate::nemesis::admin;
 use crate::node::SimNode;
+use crate::options::Options;
 use crate::rng::Rng;
 use crate::standby::Site;
 
@@ -55,9 +56,10 @@ pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
     site.start_node(&site.nodes[0]);
     primary.await_followers(&site.nodes).await?;
 
-    let mut rng = Rng::of(seed, "store faults");
+    let unreadable = widest(cluster)?.group_id;
     world.blobs.set_faults(move |call| {
-        (call.operation == Operation::Get && call.name.ends_with(".log") && rng.per_mille(600)).then_some(Fault::Deny)
+        let group = call.name.strip_suffix(".log")?.rsplit('/').nth(1)?.parse();
+        (call.operation == Operation::Get && group == Ok(unreadable)).then_some(Fault::Fail)
     });
     sleep(Duration::from_secs(8)).await;
     drop((workload, power_cuts));
@@ -66,6 +68,7 @@ pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
     try_join_all(site.nodes.iter().map(|node| site.promote(node, false))).await?;
     site.nodes.iter().for_each(|node| node.disk.cut_power_after(u64::from(u32::MAX)));
     world.blobs.set_fault(None);
+    until("all members", async || site.nodes.iter().all(|node| node.is_ready())).await?;
     primary.finish(&site.nodes[0]).await
 }
 
@@ -83,7 +86,9 @@ pub(super) async fn after_gap_and_corruption(seed: u64) -> anyhow::Result<()> {
     until("pruning", is_pruned).await?;
     admin(world, &node).schedule_backup(keep(3_600)).await?;
 
-    world.blobs.set_faults(|call| (call.operation == Operation::Get && call.name.ends_with(".chunk")).then_some(Fault::Deny));
+    world
+        .blobs
+        .set_faults(|call| (call.operation == Operation::Get && call.name.ends_with(".chunk")).then_some(Fault::Deny));
     site.start_node(absent);
     sleep(Duration::from_secs(20)).await;
     ensure!(point_of(absent) == Some(old), "violated: standby: an unfinished load replaced the last good point");
@@ -207,7 +212,7 @@ pub(super) async fn running_primary(seed: u64) -> anyhow::Result<()> {
 
 impl Primary {
     async fn new(seed: u64, shards: u32) -> anyhow::Result<Self> {
-        let cluster = TestCluster::new(seed, shards).await?;
+        let cluster = TestCluster::with_options(Options { shards, uses_relays: true, ..Options::draw(seed) }).await?;
         let bank = Bank::new(&cluster.world);
         bank.open_accounts().await?;
         let repository = backups::schedule(&cluster.world).await?;
@@ -233,7 +238,9 @@ impl Primary {
     async fn take_base(&self) -> anyhow::Result<()> {
         let (world, before) = (&self.cluster.world, first_point(&self.repository).await?);
         let end = Instant::now() + Duration::from_secs(3);
-        world.blobs.set_faults(move |call| (call.name.ends_with(".chunk") && Instant::now() < end).then_some(Fault::Fail));
+        world
+            .blobs
+            .set_faults(move |call| (call.name.ends_with(".chunk") && Instant::now() < end).then_some(Fault::Fail));
         let request = RunBackupRequest { destination: backups::URI.into(), full: true };
         admin(world, &self.cluster.other(&[])?).run_backup(request).await?;
         until("a base", async || first_point(&self.repository).await.is_ok_and(|it| it.base_id != before.base_id)).await

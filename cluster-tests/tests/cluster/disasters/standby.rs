@@ -70,7 +70,8 @@ async fn money_is_conserved_through_a_switchover_a_failback_and_a_failover() {
     let _workers = start_workers(&standby);
     operator.run(&resume);
     let point = operator.read(STATUS, "/promoted/time").await.parse().expect("a time");
-    assert!(nanos(point) >= nanos(stored), "it was promoted at {point}, although {stored} was stored");
+    // The id of a point has whole milliseconds.
+    assert!(nanos(point) + 1_000_000 > nanos(stored), "it was promoted at {point}, although {stored} was stored");
 
     let [_, start, _] = PAGE.section("Start a standby");
     start_site(&mut operator, &mut primary, &start);

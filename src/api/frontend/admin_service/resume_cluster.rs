@@ -123,6 +123,12 @@ async fn check_source(admin: &Admin, restore: &Restore) -> Result<Option<String>
     }
     match next_point(admin, restore).await {
         Ok(None) => Ok(None),
+        Ok(Some(point)) if restore.read_only_since.is_some() => Err(reply::failed_precondition(format!(
+            "cluster {source} was resumed after point {}, from which this one was created, and stored another at {}. \
+             Start over from that one. To lose the writes between them, stop that cluster and pass --force",
+            restore.point_id,
+            format_time(point.time)
+        ))),
         Ok(Some(point)) => Err(reply::failed_precondition(format!(
             "cluster {source}, from which this one was restored, is still running: it stored a restore point at {}. \
              Both would run the same workflows. Stop it for good and repeat the command, or pass --force",

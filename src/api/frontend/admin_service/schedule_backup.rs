@@ -26,7 +26,7 @@ pub(crate) async fn schedule_backup(
     request: ScheduleBackupRequest,
     deadline: Instant,
 ) -> Result<ScheduleBackupResponse> {
-    let (schedule, notes) = if request.off {
+    let (schedule, mut notes) = if request.off {
         if request != (ScheduleBackupRequest { off: true, force: request.force, ..ScheduleBackupRequest::default() }) {
             return Err(reply::invalid_argument("--off cannot be combined with other settings"));
         }
@@ -47,6 +47,11 @@ pub(crate) async fn schedule_backup(
         }
         (SetSchedule { target: Some(target), schedule: Some(schedule) }, notes)
     };
+    let before = admin.meta.view().backup.clone();
+    let is_left = |old: &&Target| schedule.target.as_ref().is_none_or(|new| new.uri != old.uri);
+    notes.extend(before.target.as_ref().filter(is_left).filter(|_| is_continuous(&before)).map(|old| {
+        format!("a standby of {} gets no more points, and its takeover would not stop this cluster", old.uri)
+    }));
     admin.meta.call(call(change::Kind::SetSchedule(schedule)), deadline).await?;
     // The response must not show the previous schedule.
     admin.meta.catch_up().await?;

@@ -51,15 +51,24 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("cluster_unreachable_nodes", "Members that have been silent for two seconds.").transient(),
     gauge("cluster_held", "1 while a held or restored cluster waits for `cluster resume`.").transient(),
     gauge("cluster_replaced", "1 if this node knows that another cluster has taken over.").transient(),
-    gauge("takeover_check_failing", "1 while this node cannot look for a takeover record in the backup store."),
+    gauge("takeover_check_failing", "1 while this node cannot look for a takeover record in the backup store.")
+        .on_first_use(),
     gauge("takeovers_unwritten", "Takeover records that this cluster has not been able to store yet.").transient(),
-    gauge("standby_promotable", "1 if this standby node has a point. Only a standby has this series.").transient(),
-    gauge("standby_promoting", "1 once this standby node has stopped following for a promotion.").transient(),
-    gauge("standby_failing", "1 while this standby node cannot read or apply the backup.").transient(),
-    gauge("standby_point_age_seconds", "The age of the point that this standby node has.").transient(),
-    gauge("standby_backup_age_seconds", "The age of the newest point that it has seen in the backup.").transient(),
-    gauge("standby_unapplied_points", "Points that it has not applied yet, up to 1,000.").transient(),
-    gauge("standby_lag_seconds", "The age of the oldest point that it has not applied, or 0.").transient(),
+    gauge("standby_promotable", "1 if this standby node has a point. Only a standby has this series.")
+        .transient()
+        .on_first_use(),
+    gauge("standby_promoting", "1 once this standby node has stopped following for a promotion.")
+        .transient()
+        .on_first_use(),
+    gauge("standby_failing", "1 while this standby node cannot read or apply the backup.").transient().on_first_use(),
+    gauge("standby_point_age_seconds", "The age of the point that this standby node has.").transient().on_first_use(),
+    gauge("standby_backup_age_seconds", "The age of the newest point that it has seen in the backup.")
+        .transient()
+        .on_first_use(),
+    gauge("standby_unapplied_points", "Points that it has not applied yet, up to 1,000.").transient().on_first_use(),
+    gauge("standby_lag_seconds", "The age of the oldest point that it has not applied, or 0.")
+        .transient()
+        .on_first_use(),
     gauge("cluster_feature_level", "The cluster's feature level, as this node knows it."),
     gauge("node_feature_level_min", "The lowest feature level that this node supports."),
     gauge("node_feature_level_max", "The highest feature level that this node supports."),

@@ -60,7 +60,7 @@ pub(super) fn intent<'a>(view: &'a MetaView, request: &ResumeClusterRequest) -> 
         }
         Some(Restore { source_cluster_id: source, resumed: None, .. }) if !request.force => refuse(format!(
             "this cluster was restored from cluster {source}. If it replaces that one, pass --take-over {source}, \
-             which keeps that one from ever running its workflows again. Otherwise pass --no-take-over"
+             which stops that one once it reads its backups. Otherwise pass --no-take-over"
         )),
         Some(_) | None => Ok(Intent::None),
     }
@@ -105,27 +105,34 @@ pub(super) async fn carry_out(
     };
     uris.retain(|uri| !uri.is_empty());
     uris.dedup();
-    let (replaced, mut is_stored, notes_before) = (&record.cluster_id, false, notes.len());
+    let (replaced, mut is_stored, mut has_failed) = (&record.cluster_id, false, false);
     for uri in uris {
         let is_same = |it: &&UnwrittenTakeover| it.uri == *uri && it.record.iter().any(|it| it.cluster_id == *replaced);
         let earlier = view.backup.unwritten_takeovers.iter().find(is_same).cloned();
+        // Otherwise the check of the source has just listed them, and a store that hangs must not be awaited twice.
+        let must_list = is_forced || !view.is_held();
+        let known = if must_list { successors(admin, replaced, uri).await.unwrap_or_default() } else { Vec::new() };
+        notes.extend(known.iter().filter(|other| **other != record.successor_id).map(|other| {
+            format!("cluster {other} has taken over from {replaced} too. Nothing here stops it, so stop it yourself")
+        }));
         // A repeated command adds no second record.
-        if !view.is_held() && successors(admin, replaced, uri).await.is_ok_and(|it| it.contains(&record.successor_id)) {
+        if !view.is_held() && known.contains(&record.successor_id) {
             is_stored = true;
             continue;
         }
         let unwritten = earlier.unwrap_or_else(|| UnwrittenTakeover { uri: uri.clone(), record: Some(record.clone()) });
         change(change::Kind::AddTakeover(unwritten.clone())).await?;
-        match admin.backup.write_takeover(unwritten).await {
-            Ok(is_written) => is_stored |= is_written,
-            Err(rejection) => notes.push(format!(
-                "the takeover is not recorded in {uri} yet: {}. The nodes keep trying. Until they succeed, make sure \
-                 that cluster {replaced} does not run",
-                rejection.message
-            )),
-        }
+        let Err(rejection) = admin.backup.write_takeover(unwritten).await else {
+            is_stored = true;
+            continue;
+        };
+        has_failed = true;
+        notes.push(format!(
+            "the takeover is not recorded in {uri} yet: {}. The nodes keep trying. Until they succeed, make sure that \
+             cluster {replaced} does not run",
+            rejection.message
+        ));
     }
-    let has_failed = notes.len() > notes_before;
     if !is_stored && !has_failed {
         notes.push(format!("no backups of cluster {replaced} were found, so no record can stop it. Stop it yourself"));
     }
