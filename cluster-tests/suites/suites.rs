@@ -149,7 +149,13 @@ mod migration {
 
     #[tier(ci, in_memory, slow, needs(chromium, go_sdk, nginx, python_packages, temporal_cli))]
     fn ci() {
-        run(&mut pytest("migration", "migration", "ci"));
+        run(pytest("migration", "migration", "ci").arg("--ignore=cluster-tests/migration/test_drill.py"));
+    }
+
+    /// Beside other suites, Temporal imports so slowly that an export's pause outlasts the SDKs' deadline of 10 s.
+    #[tier(ci, alone, in_memory, slow, needs(go_sdk, python_packages, temporal_cli))]
+    fn drill() {
+        run(&mut pytest("migration", "migration/test_drill.py", "ci"));
     }
 
     #[tier(long, in_memory, slow, no_rotation, needs(chromium, go_sdk, nginx, python_packages, temporal_cli))]
