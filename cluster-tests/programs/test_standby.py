@@ -1,13 +1,20 @@
 """A standby with bad backups, outages, lost nodes and mistaken commands. The procedures have a cluster test."""
 
 import json
+import os
 import shutil
+import threading
+import time
 import urllib.request
 from contextlib import ExitStack, closing
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
 from harness import TIMEOUT, Cluster, eventually, unique
+from harness.cluster import SETTINGS
+
+INTERVALS = "bristlecone.backupPointInterval=200ms", "component.callbacks.retryPolicy.maxInterval=2s"
 
 
 class Site(Cluster):
@@ -15,16 +22,16 @@ class Site(Cluster):
 
     def __init__(self, size=1, is_secured=False, **flags):
         flags = {name.replace("_", "-"): value for name, value in flags.items()}
-        flags["set"] = "bristlecone.backupPointInterval=200ms"
+        flags["set"] = ",".join([*SETTINGS, *INTERVALS])
         super().__init__(size=size, is_secured=is_secured, flags=flags)
 
     def json(self, *arguments, **options):
         return json.loads(self.cli(*arguments, "--output=json", **options))
 
-    def write(self, id):
+    def write(self, id, **fields):
         """Starts a workflow, and waits for a point that has it."""
         names = {"workflowType": {"name": "W"}, "taskQueue": {"name": "q"}, "requestId": unique(id)}
-        self.rpc("StartWorkflowExecution", namespace="default", workflowId=id, **names)
+        self.rpc("StartWorkflowExecution", workflowId=id, **{"namespace": "default"} | names | fields)
         self.cli("backup", "run")
 
     def ids(self):
@@ -51,7 +58,17 @@ class Site(Cluster):
         eventually(check, text)
 
     def promote(self, *flags, **options):
-        return self.json("standby", "promote", "--yes", *flags, **options)
+        promoted = self.json("standby", "promote", "--yes", *flags, **options)
+        self.id = promoted["cluster_id"]
+        return promoted
+
+    def take_over(self, other):
+        """Replaces a running cluster, and waits until that has stopped."""
+        assert self.json("cluster", "resume", "--take-over", other.id, "--force")["takeover_recorded"]
+        eventually(lambda: self.id in other.problems(), "the other cluster to stop")
+
+    def problems(self):
+        return self.cli("cluster", "health", "--allow-too-few-nodes", succeeds=False)
 
     def get(self, path):
         with urllib.request.urlopen(f"http://{self.address(1, 'metrics')}{path}", timeout=TIMEOUT) as response:
@@ -129,6 +146,12 @@ def test_a_corrupt_log_leaves_the_last_good_point_until_there_is_a_new_base(site
 
     primary.start_all()
     primary.cli("backup", "run", "--full")
+    # A sparse file makes the store too large for a second one beside it.
+    padding = late.data_dir(1) / "state/LOCK"
+    os.truncate(padding, shutil.disk_usage(padding).total)
+    late.await_problem("more bytes of disk space")
+    assert late.get("/readyz/standby") == "standby"
+    os.truncate(padding, 0)
     late.follow()
     primary.write("third")
     late.follow()
@@ -165,6 +188,8 @@ def test_a_standby_follows_one_cluster_and_a_primary_has_one_successor(sites):
     assert first.follow()["source_cluster_id"] == primary.id
     second.await_problem("--standby-cluster-id")
     second.kill_all()
+    mistyped = *second.command(1), f"--standby-cluster-id={primary.id[1:]}"
+    assert "must be a cluster's id" in second.run(*mistyped, variables={}, succeeds=False)
     second.extra_flags["standby-cluster-id"] = primary.id
     second.follow()
 
@@ -174,11 +199,106 @@ def test_a_standby_follows_one_cluster_and_a_primary_has_one_successor(sites):
     assert "is still running" in first.cli("cluster", "resume", "--take-over", primary.id, succeeds=False)
     first.cli("cluster", "resume", "--take-over", foreign.id, "--force", succeeds=False)
     primary.write("second")
-    first.cli("cluster", "resume", "--take-over", primary.id, "--force")
-    eventually(lambda: successor in primary.cli("cluster", "health", "--allow-too-few-nodes", succeeds=False), "it")
+    first.take_over(primary)
+    first.write("discarded")
     second.promote()
-    assert successor in second.cli("cluster", "resume", "--take-over", primary.id, succeeds=False)
+    for flags in [], ["--force"]:
+        refusal = second.cli("cluster", "resume", "--take-over", primary.id, *flags, succeeds=False)
+        assert f"--take-over {successor} --force" in refusal
+    second.take_over(first)
+    second.take_over(first)
+    assert len(list(sites.bucket.glob(f"{successor}/takeovers/*"))) == 1
+    second.write("kept")
     foreign.write("unaffected")
+
+
+def test_a_primary_whose_backups_have_moved_is_stopped_from_the_former_place(sites, tmp_path):
+    primary, left, moved = sites.primary(), sites.standby(), sites.standby()
+    for standby in left, moved:
+        standby.follow()
+    old, new = sites.bucket.as_uri(), (tmp_path / "new").as_uri()
+    assert primary.json("backup", "schedule", f"--to={new}", "--continuous")["former_destinations"] == [old]
+    primary.write("second")
+    moved.kill_all()
+    moved.extra_flags["standby-of"] = new
+    moved.follow()
+    moved.promote("--clone")
+    assert moved.ids() == ["first", "second"]
+
+    primary.kill_all()
+    left.promote()
+    left.cli("cluster", "resume", "--take-over", primary.id)
+    left.write("discarded")
+    primary.restart(1)
+    eventually(lambda: left.id in primary.problems(), "the primary to find the record")
+    primary.take_over(left)
+
+    (sites.bucket / primary.id / "takeovers").mkdir(exist_ok=True)
+    (sites.bucket / primary.id / "takeovers/a_b.takeover").write_text("corrupt")
+    eventually(lambda: "takeover_check_failing 1" in primary.get("/metrics"), "the failure")
+    assert "not a former" in primary.cli("backup", "schedule", f"--forget={new}", succeeds=False)
+    settings = primary.json("backup", "schedule", f"--forget={old}")
+    assert (settings["destination"], settings["continuous"], settings["former_destinations"]) == (new, True, [])
+    eventually(lambda: "takeover_check_failing 0" in primary.get("/metrics"), "the failure to end")
+    primary.write("third")
+
+
+class Unavailable(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.server.calls += 1
+        self.send_error(503)
+
+
+def test_a_replaced_cluster_does_not_call_out_archive_or_prune(sites):
+    primary, standby = sites.primary(), sites.standby()
+    standby.follow()
+    standby.promote()
+    receiver = sites.enter_context(HTTPServer(("127.0.0.1", 0), Unavailable))
+    receiver.calls = 0
+    threading.Thread(target=receiver.serve_forever).start()
+    sites.callback(receiver.shutdown)
+    namespace = primary.create_namespace("archived", historyArchivalState="ARCHIVAL_STATE_ENABLED")
+    # Archival fails while its volume is missing.
+    archive = primary.directory / "archive"
+    archived, unmounted = set(archive.rglob("*")), archive.rename(primary.directory / "unmounted")
+    callback = {"nexus": {"url": f"http://127.0.0.1:{receiver.server_port}"}}
+    primary.write("closed", namespace=namespace, completionCallbacks=[callback])
+    primary.rpc("TerminateWorkflowExecution", namespace=namespace, workflowExecution={"workflowId": "closed"})
+    eventually(lambda: receiver.calls, "an attempt of the callback")
+
+    standby.take_over(primary)
+    oldest = min((sites.bucket / primary.id).rglob("*.point"))
+    primary.cli("backup", "run", "--full")
+    unmounted.rename(archive)
+    receiver.calls = 0
+    primary.cli("backup", "schedule", "--continuous", "--keep=1s", "--force")
+
+    def effects():
+        return receiver.calls > 0, set(archive.rglob("*")) != archived, not oldest.exists()
+
+    # Each of the three is due within this time.
+    time.sleep(5)
+    assert not any(effects())
+    primary.take_over(standby)
+    eventually(lambda: all(effects()), "all three, once the takeover is undone")
+
+
+@pytest.mark.parametrize("remedy", ["empty nodes", "bootstrap"])
+def test_a_lone_survivor_is_promoted_without_the_bucket(sites, remedy):
+    primary, standby = sites.primary(), sites.standby(size=3)
+    standby.follow()
+    primary.kill_all()
+    standby.kill_all()
+    for lost in sites.bucket, standby.data_dir(2), standby.data_dir(3):
+        shutil.rmtree(lost)
+    if remedy == "bootstrap":
+        standby.size, standby.ports = 1, {1: standby.ports[1]}
+    for n in standby.ports:
+        standby.restart(n)
+    eventually(lambda: standby.get("/readyz/standby"), "its point", retry_on=OSError)
+    standby.promote()
+    standby.start_all()
+    assert standby.ids() == ["first"]
 
 
 def test_an_abandoned_switchover_is_not_finished_at_its_old_point(sites):

@@ -37,7 +37,7 @@ pub use error::Error;
 pub use inventory::{BasePoints, Inventory};
 pub use names::{PointRef, format_time};
 pub use plan::{GroupPlan, RestorePlan};
-pub use points::PointSelector;
+pub use points::{CLOCK_DIFFERENCE_MAX, PointSelector};
 pub use prune::{PointSample, PruneOptions, Pruned};
 pub use reader::{GroupReader, Progress, Rows};
 pub use repository::{Repository, SEGMENT_BYTES};

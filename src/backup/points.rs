@@ -11,6 +11,10 @@ use futures::{StreamExt, TryStreamExt};
 use super::names::{self, POINTS};
 use super::{Error, PointRef, Repository, format_time};
 
+/// How far the clock of a backup's writer may be ahead, in nanoseconds. A reader that waits for new points ignores
+/// later ones, which would hide them.
+pub const CLOCK_DIFFERENCE_MAX: i64 = 600 * 1_000_000_000;
+
 /// Maximum number of points to hold in memory: nearly four months of continuous backup.
 const POINTS_MAX: usize = 2_000_000;
 

@@ -15,6 +15,7 @@ use bristlecone_proto::node::{BootstrapSettings, JoinReply, meta_call};
 use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity, Restore, RestoredData};
 use bristlecone_raft::Groups;
 use bristlecone_storage::log::Log;
+use bristlecone_storage::planted;
 use bristlecone_transport::Peers;
 use tokio::time::{Instant, timeout};
 
@@ -251,7 +252,7 @@ pub(super) async fn finish_founding(
             initialized.map(drop).context("the meta group has stopped")?;
         }
         () = keep_initializing(meta, founding) => {}
-        () = keep_yielding_shards(groups, identity.node_id) => {}
+        () = keep_yielding_shards(groups, identity.node_id), if !planted!(ShardsLedWithoutMetadata) => {}
     }
     // Keep the `Founding` for first members that have not asked for it yet.
     let founding = has_others.then(|| founding.clone());

@@ -1,7 +1,7 @@
 //! Keeps a replaced node from serving after a start. `src/backup/agent/takeover.rs` watches while it runs.
 //!
 //! # Contract
-//! The `takeovers` file has the records that the node has found, and the backup store to look in. The state store
+//! The `takeovers` file has the records that the node has found, and the backup stores to look in. The state store
 //! cannot have that role: after a crash, it lacks its last rows until the log is replayed. A start looks in the backup
 //! store before it opens any group, so a delay never keeps a shard from being served by others.
 
@@ -11,9 +11,10 @@ use std::time::Duration;
 use anyhow::Context;
 use bristlecone_backup::{Error, Repository};
 use bristlecone_base::retry::RetryPolicy;
-use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::{MetaView, backup};
 use bristlecone_proto::backup::{KnownTakeovers, Takeover, Target};
 use bristlecone_storage::planted;
+use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -32,15 +33,20 @@ const RETRY: RetryPolicy = RetryPolicy::constant("takeover", Duration::from_secs
 pub(super) async fn find(config: &NodeConfig, env: &Env, ports: &Ports) -> anyhow::Result<Vec<Takeover>> {
     let dir = env.data_dir(config)?;
     let Some(identity) = dir.identity()?.filter(|_| !planted!(TakeoverUncheckedAtStart)) else { return Ok(Vec::new()) };
-    let KnownTakeovers { target, mut records } = dir.takeovers()?;
+    let KnownTakeovers { targets, mut records } = dir.takeovers()?;
     // The file may be left from another node that used this directory.
     records.retain(|record| record.cluster_id == identity.cluster_id);
-    if let Some(target) = target {
+    let look_in = async |target: &Target| {
         ports.report("looking for a takeover record in the backup store");
-        if let Err(error) = look(config, env, &target, &identity.cluster_id, &mut records).await {
-            tracing::warn!("cannot check whether another cluster has taken over; starting anyway: {error:#}");
+        let mut found = records.clone();
+        if let Err(error) = look(config, env, target, &identity.cluster_id, &mut found).await {
+            let uri = &target.uri;
+            tracing::warn!(uri, "cannot check whether another cluster has taken over; starting anyway: {error:#}");
         }
-    }
+        found.split_off(records.len())
+    };
+    let found = join_all(targets.iter().map(look_in)).await;
+    records.extend(found.concat());
     Ok(records)
 }
 
@@ -54,8 +60,9 @@ pub(super) async fn keep_saved(dir: DataDir, env: Env, mut views: watch::Receive
         }
         was_replaced = view.replaced_by().is_some();
         // A view that has never had a destination may just be stale.
-        let target = if view.backup.configured.is_some() { &view.backup.target } else { &saved.target };
-        let known = KnownTakeovers { target: target.clone(), records: view.takeovers.to_vec() };
+        let current = view.backup.configured.map(|_| backup::takeover_targets(&view.backup).cloned().collect());
+        let targets = current.unwrap_or_else(|| saved.targets.clone());
+        let known = KnownTakeovers { targets, records: view.takeovers.to_vec() };
         if known != saved {
             let (dir, written) = (Arc::clone(&dir), known.clone());
             if let Err(error) = env.tasks.blocking(move || dir.write_takeovers(&written)).await {

@@ -123,6 +123,8 @@ bugs! {
     PromotedBetweenPoints,
     /// A node serves after a start before it has looked for a takeover record.
     TakeoverUncheckedAtStart,
+    /// A first member that never gets the metadata keeps leading its shards.
+    ShardsLedWithoutMetadata,
     /// A restored cluster accepts a workflow task token that the original cluster issued.
     LostTimelineAccepted,
     /// A hold is acknowledged before every shard has confirmed it.

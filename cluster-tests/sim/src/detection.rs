@@ -63,7 +63,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
             &["restore"]
         }
         Bug::PrunedWithoutReadBack => &["restore"],
-        Bug::StandbySkipsEntries | Bug::PromotedBetweenPoints => &["standby"],
+        Bug::StandbySkipsEntries | Bug::PromotedBetweenPoints | Bug::ShardsLedWithoutMetadata => &["standby"],
         Bug::TakeoverUncheckedAtStart => &["takeover"],
         Bug::HoldNotFenced | Bug::HeldShardAcceptsWrites => &["holds"],
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["repair"],

@@ -192,6 +192,11 @@ impl SimNode {
         self.state.lock().tasks.is_some()
     }
 
+    /// Returns whether the data directory has this file, and the disk has power.
+    pub fn has_file(&self, name: &str) -> bool {
+        self.disk.exists(&Path::new(DATA).join(name)).unwrap_or(false)
+    }
+
     /// Returns the id of the node that was last up on this machine.
     pub fn id(&self) -> Option<u64> {
         self.state.lock().id

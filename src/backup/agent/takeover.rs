@@ -2,8 +2,10 @@
 //!
 //! # Contract
 //! Every node looks for itself, and tells the others, so neither a quorum nor every node's access to the store is
-//! needed. Only a valid record holds a node. A store that fails never does.
+//! needed. Only a valid record holds a node. A store that fails never does, and does not delay the checks of the
+//! others.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bristlecone_base::members::ask_members;
@@ -11,9 +13,9 @@ use bristlecone_engine::metadata::backup;
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_machine::time::timestamp;
-use bristlecone_proto::backup::{Takeover, UnwrittenTakeover, call, change};
+use bristlecone_proto::backup::{Takeover, Target, UnwrittenTakeover, call, change};
 use bristlecone_storage::runtime::tick;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::BackupAgent;
@@ -34,13 +36,11 @@ impl BackupAgent {
     /// Looks for new records in this cluster's backups, and holds this node if there is one.
     ///
     /// # Errors
-    /// The store or a record cannot be read within 10 s.
+    /// A store or a record cannot be read within 10 s.
     pub fn check_takeovers(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let view = self.ctx.meta.view();
-            let Some(target) = &view.backup.target else { return Ok(()) };
-            let found = |takeover| self.ctx.observer.add_takeover(takeover);
-            in_time(self.repository(target)?.find_takeovers(&view.takeovers, found)).await
+            join_all(backup::takeover_targets(&view.backup).map(|it| self.check_target(it))).await.into_iter().collect()
         })
     }
 
@@ -78,16 +78,40 @@ impl BackupAgent {
     }
 
     async fn keep_checking(&self) {
-        let (mut view, mut was_failing) = (self.ctx.meta.watch(), false);
-        while view.wait_for(|view| view.backup.target.is_some() || was_failing).await.is_ok() {
-            let failure = self.check_takeovers().await.err();
-            if let Some(failure) = failure.as_ref().filter(|_| !was_failing) {
-                tracing::warn!(reason = failure.message, "cannot look for a takeover record; will retry");
+        let (mut view, mut targets) = (self.ctx.meta.watch(), Vec::new());
+        loop {
+            let failing = AtomicUsize::new(0);
+            let checks = join_all(targets.iter().map(|target| self.keep_checking_target(target, &failing)));
+            tokio::select! {
+                biased;
+                Ok(_) = view.wait_for(|view| backup::takeover_targets(&view.backup).ne(&targets)) => {}
+                _ = checks, if !targets.is_empty() => {}
+                else => return,
             }
+            metrics::gauge!("takeover_check_failing").set(0);
+            targets = backup::takeover_targets(&view.borrow().backup).cloned().collect();
+        }
+    }
+
+    /// Never returns. `failing` counts the targets whose last check failed.
+    async fn keep_checking_target(&self, target: &Target, failing: &AtomicUsize) {
+        let mut was_failing = false;
+        loop {
+            let failure = self.check_target(target).await.err().map(|failure| failure.message);
+            if let Some(reason) = failure.as_ref().filter(|_| !was_failing) {
+                tracing::warn!(uri = target.uri, reason, "cannot look for a takeover record; will retry");
+            }
+            failing.fetch_add(usize::from(failure.is_some()), Ordering::Relaxed);
+            failing.fetch_sub(usize::from(was_failing), Ordering::Relaxed);
             was_failing = failure.is_some();
-            metrics::gauge!("takeover_check_failing").set(u8::from(was_failing));
+            metrics::gauge!("takeover_check_failing").set(u8::from(failing.load(Ordering::Relaxed) > 0));
             tick(self.takeover_interval()).await;
         }
+    }
+
+    async fn check_target(&self, target: &Target) -> Result<()> {
+        let (view, found) = (self.ctx.meta.view(), |takeover| self.ctx.observer.add_takeover(takeover));
+        in_time(self.repository(target)?.find_takeovers(&view.takeovers, found)).await
     }
 
     async fn keep_announcing(&self) {

@@ -35,9 +35,12 @@ pub(crate) struct Args {
     /// Accept a schedule that ends continuous backup, cuts --keep by more than half, or deletes restore points now.
     #[arg(long)]
     force: bool,
-    /// Stop all backups and forget the destination. Stored backups are not deleted.
+    /// Stop all backups and unset the destination. Stored backups are not deleted.
     #[arg(long, conflicts_with_all = ["to", "every", "continuous", "keep", "full_every", "verify_every"])]
     off: bool,
+    /// Stop looking for takeover records in this former destination. Nothing else changes.
+    #[arg(long, value_name = "URI")]
+    forget: Option<BlobUri>,
     #[command(flatten)]
     target: Target,
 }
@@ -52,6 +55,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         full_every_seconds: args.full_every.unwrap_or(0),
         verify_every_seconds: args.verify_every.unwrap_or(0),
         force: args.force,
+        forget: args.forget.map(|uri| uri.to_string()).unwrap_or_default(),
     };
     let status = if request == (ScheduleBackupRequest { force: args.force, ..ScheduleBackupRequest::default() }) {
         status::fetch(&args.target).await?

@@ -67,6 +67,8 @@ pub(super) struct SettingsView {
     keep_seconds: Option<i64>,
     full_every_seconds: Option<i64>,
     verify_every_seconds: Option<i64>,
+    /// These are still checked for takeover records.
+    former_destinations: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -166,6 +168,7 @@ impl StatusView {
                 keep_seconds: state.schedule.and_then(|schedule| schedule.keep).map(|keep| keep.seconds),
                 full_every_seconds,
                 verify_every_seconds,
+                former_destinations: state.former_targets.into_iter().map(|target| target.uri).collect(),
             },
             coordinator: coordinator.map(|(node, _)| node),
             current_as_of: current_as_of.map(format_time),
@@ -244,8 +247,10 @@ impl StatusView {
 
 impl SettingsView {
     pub fn describe(&self) -> String {
+        let line = |uri| format!("\nFormer:      {uri} (checked for takeover records)");
+        let former = String::from_iter(self.former_destinations.iter().map(line));
         let Some(destination) = &self.destination else {
-            return "Backups are off. `bristlecone backup schedule --to URI` turns them on.".to_string();
+            return format!("Backups are off. `bristlecone backup schedule --to URI` turns them on.{former}");
         };
         let encryption = self.key_id.as_ref().map_or("not encrypted".to_string(), |id| format!("key {id}"));
         let schedule = self.every_seconds.map_or("none; backups run on request".to_string(), |every| {
@@ -255,7 +260,7 @@ impl SettingsView {
             let [full, verify] = [self.full_every_seconds, self.verify_every_seconds].map(|it| period(it.unwrap_or(0)));
             format!("{continuous}every {}; full every {full}; verified every {verify}; kept {kept}", period(every))
         });
-        format!("Destination: {destination} ({encryption})\nSchedule:    {schedule}")
+        format!("Destination: {destination} ({encryption})\nSchedule:    {schedule}{former}")
     }
 }
 

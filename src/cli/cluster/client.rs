@@ -57,6 +57,11 @@ impl Target {
         Ok(self.resolve()?.namespace)
     }
 
+    /// Returns ` --address …` for a suggested command, or nothing if no address was given.
+    pub(crate) fn address_flag(&self) -> String {
+        if self.address.is_empty() { String::new() } else { format!(" --address {}", self.address.join(",")) }
+    }
+
     /// Returns the addresses, and the settings to connect to them with.
     ///
     /// # Errors

@@ -23,7 +23,7 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Replace the cluster with this id, from which this one was restored or promoted. That one stops all of its
-    /// workflows for good, as soon as it can read its backup store.
+    /// workflows for good, as soon as it can read its backup store. With --force, also a successor of either cluster.
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     take_over: Option<String>,
     /// Resume a restored cluster without stopping its source.

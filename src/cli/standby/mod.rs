@@ -32,17 +32,19 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 }
 
 /// Describes the outcome of a promotion, and the next step.
-fn cluster_text(cluster: &PromotedCluster) -> String {
+fn cluster_text(cluster: &PromotedCluster, target: &Target) -> String {
     let restore = cluster.restore.clone().unwrap_or_default();
     let (id, source, time) = (&cluster.cluster_id, &restore.source_cluster_id, restore.point_time.unwrap_or_default());
     let content = match restore.read_only_since {
         Some(since) => format!("It has every write, unless that cluster's read-only hold of {since} has ended"),
         None => format!("It has the writes that were acknowledged before {time}"),
     };
+    // With two sites, the default address may well be the other one's.
+    let resume = format!("bristlecone cluster resume{}", target.address_flag());
     let next = match restore.resumed {
         Some(resumed) => format!("It was resumed at {resumed}."),
-        None if restore.is_clone => "It is a clone, and is held. Next:\n  bristlecone cluster resume".to_owned(),
-        None => format!("It is held. Start its workers, and then:\n  bristlecone cluster resume --take-over {source}"),
+        None if restore.is_clone => format!("It is a clone, and is held. Next:\n  {resume}"),
+        None => format!("It is held. Start its workers, and then:\n  {resume} --take-over {source}"),
     };
     format!("cluster {id} was created from point {} of cluster {source}\n{content}.\n{next}", restore.point_id)
 }

@@ -60,7 +60,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     }
     match args.target.output {
         Output::Json => print_json(&cluster_json(&cluster)),
-        Output::Table => print_line(cluster_text(&cluster)),
+        Output::Table => print_line(cluster_text(&cluster, &args.target)),
     }
     Ok(Outcome::Done)
 }

@@ -24,7 +24,9 @@ pub(super) async fn run(target: Target) -> anyhow::Result<Outcome> {
     let problems = if status.cluster.is_some() { Vec::new() } else { problems(&status) };
     match (target.output, &status.cluster) {
         (Output::Json, _) => print_json(&to_json(&status, &problems)),
-        (Output::Table, Some(cluster)) => print_line(format_args!("not a standby any more: {}", cluster_text(cluster))),
+        (Output::Table, Some(cluster)) => {
+            print_line(format_args!("not a standby any more: {}", cluster_text(cluster, &target)));
+        }
         (Output::Table, None) => print_table(&status, &problems),
     }
     Ok(if problems.is_empty() { Outcome::Done } else { Outcome::Unhealthy })

@@ -28,6 +28,8 @@ const DAY: UnixNanos = 24 * 3_600 * 1_000_000_000;
 const RETIRED_KEYS_MAX: usize = 32;
 /// The most takeovers of each kind that are remembered: found, undone and unwritten.
 pub const TAKEOVERS_MAX: usize = 64;
+/// Every node lists each former target every few seconds.
+const FORMER_TARGETS_MAX: usize = 4;
 
 /// Returns the metadata call that makes a change.
 pub fn call(kind: change::Kind) -> meta_call::Kind {
@@ -37,6 +39,11 @@ pub fn call(kind: change::Kind) -> meta_call::Kind {
 /// Returns whether restore points are taken between runs.
 pub fn is_continuous(state: &State) -> bool {
     state.schedule.is_some_and(|schedule| schedule.continuous)
+}
+
+/// Returns the places in which a successor may store a takeover record, beginning with the current target.
+pub fn takeover_targets(state: &State) -> impl Iterator<Item = &Target> {
+    state.target.iter().chain(&state.former_targets)
 }
 
 /// Returns the age in nanoseconds at which a base is replaced, or `None` if there is no schedule.
@@ -141,9 +148,10 @@ pub(super) fn change(
                 set_target(&mut state, target)?;
             }
         }
-        change::Kind::AddTakeover(takeover) => remember(&mut state.unwritten_takeovers, takeover),
+        change::Kind::AddTakeover(takeover) => remember(&mut state.unwritten_takeovers, takeover, TAKEOVERS_MAX),
         change::Kind::RemoveTakeover(takeover) => state.unwritten_takeovers.retain(|known| *known != takeover),
-        change::Kind::UndoTakeover(id) => remember(&mut state.undone_takeovers, id),
+        change::Kind::UndoTakeover(id) => remember(&mut state.undone_takeovers, id, TAKEOVERS_MAX),
+        change::Kind::ForgetTarget(uri) => state.former_targets.retain(|former| former.uri != uri),
         change::Kind::SaveProgress(save) => {
             if save.revision != state.revision {
                 return Err(reply::plain(
@@ -157,6 +165,7 @@ pub(super) fn change(
     }
     if (&state.target, state.schedule) != (&before.target, before.schedule) {
         state.configured = Some(timestamp(now));
+        update_former_targets(&mut state, before);
     }
     if let Some(ended) = upload_of(before).filter(|old| upload_of(&state).is_none_or(|new| new.id != old.id)) {
         delete_chunks(rows, ended);
@@ -172,10 +181,18 @@ pub(super) fn change(
     Ok(state.requested_run)
 }
 
-fn remember<T: PartialEq>(takeovers: &mut Vec<T>, takeover: T) {
-    takeovers.retain(|known| *known != takeover);
-    takeovers.push(takeover);
-    takeovers.drain(..takeovers.len().saturating_sub(TAKEOVERS_MAX));
+fn remember<T: PartialEq>(items: &mut Vec<T>, item: T, max: usize) {
+    items.retain(|known| *known != item);
+    items.push(item);
+    items.drain(..items.len().saturating_sub(max));
+}
+
+fn update_former_targets(state: &mut State, before: &State) {
+    let is_current = |target: &Target| state.target.as_ref().is_some_and(|current| current.uri == target.uri);
+    state.former_targets.retain(|former| !is_current(former));
+    if let Some(left) = before.target.clone().filter(|target| !is_current(target)) {
+        remember(&mut state.former_targets, left, FORMER_TARGETS_MAX);
+    }
 }
 
 fn set_target(state: &mut State, target: Target) -> Result<(), Rejection> {
@@ -283,5 +300,19 @@ mod tests {
         let view = apply(&MetaView::default(), change::Kind::SetSchedule(schedule)).expect("accepted");
         assert!(apply(&view, run("b", "key")).expect_err("rejected").contains("one destination"));
         assert!(apply(&view, run("a", "")).expect_err("rejected").contains("--backup-key-file"));
+    }
+
+    #[test]
+    fn the_latest_former_targets_are_watched_until_they_are_forgotten() {
+        let mut view = MetaView::default();
+        let mut watched_after = |change| {
+            view = apply(&view, change).expect("accepted");
+            String::from_iter(takeover_targets(&view.backup).map(|target| target.uri.as_str()))
+        };
+        let watched = ["a", "b", "a", "c", "d", "e", "f"].map(|uri| watched_after(run(uri, "")));
+        assert_eq!(watched, ["a", "ba", "ab", "cba", "dbac", "ebacd", "facde"]);
+        assert_eq!(watched_after(run("f", "key")), "facde");
+        assert_eq!(watched_after(change::Kind::SetSchedule(SetSchedule::default())), "cdef");
+        assert_eq!(watched_after(change::Kind::ForgetTarget("d".into())), "cef");
     }
 }

@@ -66,6 +66,8 @@ pub(super) fn standby_of(settings: &Settings, role: &Role) -> anyhow::Result<Opt
          only node"
     );
     ensure!(settings.data_dir.is_some(), "--standby-of needs --data-dir");
+    let parsed = cluster_id.map(|id| id.parse::<uuid::Uuid>()).transpose();
+    let cluster_id = parsed.context("--standby-cluster-id must be a cluster's id")?.map(|id| id.to_string());
     Ok(Some(StandbyOf { uri: uri.parse().context("--standby-of")?, cluster_id }))
 }
 

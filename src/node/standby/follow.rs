@@ -9,7 +9,9 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_backup::{Error, GroupPlan, PointRef, PointSelector, Repository, RestorePlan, Rows};
+use bristlecone_backup::{
+    CLOCK_DIFFERENCE_MAX, Error, GroupPlan, PointRef, PointSelector, Repository, RestorePlan, Rows,
+};
 use bristlecone_base::node_health::free_min;
 use bristlecone_base::retry::RetryPolicy;
 use bristlecone_machine::time::timestamp;
@@ -35,8 +37,6 @@ const STEP_POINTS_MAX: usize = 12;
 const CONCURRENT_GROUPS: usize = 4;
 /// A new base is loaded only after this many rounds, because the listing of a shared directory can lag.
 const ROUNDS_BEFORE_LOAD: u32 = 3;
-/// A point that a wrong clock has dated further ahead than this, in nanoseconds, would hide all points before it.
-const CLOCK_DIFFERENCE_MAX: i64 = 600 * 1_000_000_000;
 
 struct Follower<'a> {
     standby: &'a Standby,

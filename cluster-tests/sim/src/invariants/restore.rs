@@ -50,6 +50,14 @@ pub fn check_books(books: &BTreeMap<u64, Books>, point: &PointRef, writes: &[Wri
     check_transfers(books).context("violated: restore")
 }
 
+/// Checks the closed accounts after a planned move, which loses no acknowledged write.
+pub fn check_nothing_lost(books: &BTreeMap<u64, Books>, writes: &[Write]) -> anyhow::Result<()> {
+    let moved: BTreeSet<String> = books.values().flat_map(|books| &books.requested).map(Transfer::to_string).collect();
+    let lost = writes.iter().find(|write| write.acknowledged.is_some() && !moved.contains(&write.message));
+    ensure!(lost.is_none() && !moved.is_empty(), "the move lost {lost:?}");
+    check_transfers(books)
+}
+
 /// Checks that each requested transfer was deposited once and no other was, and that the total is conserved.
 pub fn check_transfers(books: &BTreeMap<u64, Books>) -> anyhow::Result<()> {
     let mut counts: BTreeMap<Transfer, (u32, u32)> = BTreeMap::new();

@@ -4,20 +4,18 @@
 //! One run is many short trials, each with a seed of its own. Bootstrapping takes only milliseconds once all machines
 //! are up, so faults are aimed at the moments when a machine has just stored a promise or an identity.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bristlecone_node::Role;
-use bristlecone_storage::vfs::Vfs;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep};
 
 use super::WAIT_TIMEOUT;
 use crate::clock::SimClock;
 use crate::invariants::bootstrap::{Writes, unformed};
-use crate::node::{CAPACITY, DATA, NodeEvent, SimNode, host};
+use crate::node::{CAPACITY, NodeEvent, SimNode, host};
 use crate::options::Options;
 use crate::rng::Rng;
 use crate::world::World;
@@ -138,9 +136,7 @@ impl Trial {
 
     /// Waits at most `time` for a machine to store a promise or an identity, and returns that machine.
     async fn next_progress(&self, time: Duration) -> Option<Arc<SimNode>> {
-        let files = |node: &SimNode| {
-            ["promised", "identity"].map(|name| node.disk.exists(&Path::new(DATA).join(name)).unwrap_or(false))
-        };
+        let files = |node: &SimNode| ["promised", "identity"].map(|name| node.has_file(name));
         let (before, end) = (self.nodes.iter().map(|node| files(node)).collect::<Vec<_>>(), Instant::now() + time);
         while Instant::now() < end {
             sleep(Duration::from_millis(2)).await;

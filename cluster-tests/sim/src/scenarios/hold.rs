@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use super::restore::first_point;
 use super::{TestCluster, internals, until};
 use crate::backups;
-use crate::bank::{Bank, Transfer};
-use crate::invariants::restore::check_transfers;
+use crate::bank::Bank;
+use crate::invariants::restore::check_nothing_lost;
 use crate::nemesis::admin;
 use crate::node::SimNode;
 use crate::rng::Rng;
@@ -73,10 +73,7 @@ pub(super) async fn move_under_load(cluster: &TestCluster) -> anyhow::Result<()>
     backups::resume(world).await?;
     let _workers = bank.spawn_workers();
     let books = bank.close().await.context("violated: holds")?;
-    let moved: Vec<String> = books.values().flat_map(|books| &books.requested).map(Transfer::to_string).collect();
-    let lost = bank.writes().into_iter().find(|it| it.acknowledged.is_some() && !moved.contains(&it.message));
-    ensure!(lost.is_none() && !moved.is_empty(), "violated: holds: the move lost {lost:?}");
-    check_transfers(&books).context("violated: holds")
+    check_nothing_lost(&books, &bank.writes()).context("violated: holds")
 }
 
 /// Returns whether the hold was acknowledged.

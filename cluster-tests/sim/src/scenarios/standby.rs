@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use bristlecone_backup::{PointSelector, Repository};
 use bristlecone_objects::{Fault, Operation};
 use bristlecone_proto::admin::{HoldClusterRequest, ResumeClusterRequest, RunBackupRequest, ScheduleBackupRequest};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,9 +15,9 @@ use super::restore::first_point;
 use super::splits::{split, widest};
 use super::{TestCluster, freeze_metadata, poll, until};
 use crate::backups;
-use crate::bank::{Bank, Transfer};
+use crate::bank::Bank;
 use crate::clients::NAMESPACE;
-use crate::invariants::restore::{check_books, check_transfers};
+use crate::invariants::restore::{check_books, check_nothing_lost};
 use crate::invariants::standby::{check_follower, check_promoted, point_of};
 use crate::lasting::LastingFault;
 use crate::nemesis::admin;
@@ -126,23 +126,26 @@ pub(super) async fn promotion_with_power_cuts(seed: u64) -> anyhow::Result<()> {
 /// One node has a fault that never ends. The others must be promoted, and finish every workflow.
 pub(super) async fn promotion_with_lasting_faults(seed: u64) -> anyhow::Result<()> {
     let (primary, mut rng) = (Primary::new(seed, 1).await?, Rng::of(seed, "victims"));
-    let world = &primary.cluster.world;
     primary.move_money().await?;
-    world.has_balancer.store(true, std::sync::atomic::Ordering::Relaxed);
     for fault in LastingFault::ALL.into_iter().skip(seed as usize % SEEDS_FOR_ALL).step_by(SEEDS_FOR_ALL) {
-        let (site, victim) = (primary.standby(3).await?, rng.below(3) as usize);
-        site.replace_primary().await;
-        let (faulty, healthy) = (Arc::clone(&site.nodes[victim]), &site.nodes[(victim + 1) % 3]);
-        let (world, delay) = (Arc::clone(world), rng.millis(0..=1_000) * u32::from(rng.per_mille(500)));
-        let _fault = JoinSet::from_iter([async move {
-            sleep(delay).await;
-            fault.apply(world, faulty).await;
-        }]);
-        let finished = async {
-            site.promote(healthy, false).await?;
-            primary.finish(healthy).await
+        let (victim, delay) = (rng.below(3) as usize, rng.millis(0..=1_000) * u32::from(rng.per_mille(500)));
+        let finished = primary.fail_over_with(fault, victim, move |_| sleep(delay)).await;
+        finished.with_context(|| format!("violated: standby: {fault:?} at node {victim} after {delay:?}"))?;
+    }
+    Ok(())
+}
+
+/// No peer can connect to one of the first members. It never gets the metadata, but it can win a shard's election.
+pub(super) async fn unreachable_first_member(seed: u64) -> anyhow::Result<()> {
+    let primary = Primary::new(seed, 8).await?;
+    for victim in [1, 2, 2] {
+        let has_identity = async |node: Arc<SimNode>| {
+            while !node.has_file("identity") {
+                sleep(Duration::from_millis(1)).await;
+            }
         };
-        finished.await.with_context(|| format!("violated: standby: {fault:?} at node {victim} after {delay:?}"))?;
+        let finished = primary.fail_over_with(LastingFault::NoInbound, victim, has_identity).await;
+        finished.with_context(|| format!("violated: standby: node {victim} is unreachable"))?;
     }
     Ok(())
 }
@@ -163,10 +166,7 @@ pub(super) async fn switchover(seed: u64) -> anyhow::Result<()> {
     site.replace_primary().await;
     let _workers = bank.spawn_workers();
     let books = bank.close().await.context("violated: standby")?;
-    let moved: Vec<String> = books.values().flat_map(|books| &books.requested).map(Transfer::to_string).collect();
-    let lost = bank.writes().into_iter().find(|it| it.acknowledged.is_some() && !moved.contains(&it.message));
-    ensure!(lost.is_none() && !moved.is_empty(), "violated: standby: the switchover lost {lost:?}");
-    check_transfers(&books).context("violated: standby")
+    check_nothing_lost(&books, &bank.writes()).context("violated: standby")
 }
 
 /// A store that is down stops no cluster, and does not let a replaced one run again.
@@ -198,15 +198,32 @@ pub(super) async fn returning_primary(seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A primary whose metadata can no longer change still stops.
+/// A primary still stops if its metadata can no longer change, and its backups have been turned off.
 pub(super) async fn running_primary(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 3).await?;
     let site = primary.standby(1).await?;
     site.promote(&site.nodes[0], false).await?;
+    let off = ScheduleBackupRequest { off: true, ..Default::default() };
+    for node in primary.cluster.world.nodes() {
+        admin(&primary.cluster.world, &node).schedule_backup(off.clone()).await?;
+    }
     primary.cluster.world.nodes().iter().try_for_each(|node| freeze_metadata(node))?;
     ensure!(primary.runs_within(10).await, "violated: takeover: a promotion alone stopped the primary");
     ensure!(site.take_over(true).await?, "the takeover is not recorded");
     ensure!(!primary.runs_within(10).await, "violated: takeover: both clusters run");
+    Ok(())
+}
+
+/// Two standbys are promoted, and resumed at the same time.
+pub(super) async fn concurrent_takeovers(seed: u64) -> anyhow::Result<()> {
+    let primary = Primary::new(seed, 1).await?;
+    let sites = [primary.standby(1).await?, primary.standby(1).await?];
+    backups::destroy_cluster(&primary.cluster.world).await;
+    try_join_all(sites.iter().map(|site| site.promote(&site.nodes[0], false))).await?;
+    primary.cluster.world.blobs.set_fault(Some(Fault::Delay(Duration::from_millis(100))));
+    let outcomes = join_all(sites.iter().map(|site| site.take_over(seed.is_multiple_of(2)))).await;
+    let is_refused = |error: &anyhow::Error| error.to_string().contains("has already taken over");
+    ensure!(outcomes.iter().any(|it| it.as_ref().is_err_and(is_refused)), "violated: takeover: {outcomes:?}");
     Ok(())
 }
 
@@ -255,6 +272,26 @@ impl Primary {
             check_follower(node, &self.repository).await?;
         }
         Ok(())
+    }
+
+    /// Fails over to a new standby, one of whose nodes gets `fault` once `trigger` has ended.
+    async fn fail_over_with<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        fault: LastingFault,
+        victim: usize,
+        trigger: impl FnOnce(Arc<SimNode>) -> F,
+    ) -> anyhow::Result<()> {
+        let (world, site) = (Arc::clone(&self.cluster.world), self.standby(3).await?);
+        world.has_balancer.store(true, std::sync::atomic::Ordering::Relaxed);
+        site.replace_primary().await;
+        let (faulty, healthy) = (Arc::clone(&site.nodes[victim]), &site.nodes[(victim + 1) % 3]);
+        let trigger = trigger(Arc::clone(&faulty));
+        let _fault = JoinSet::from_iter([async move {
+            trigger.await;
+            fault.apply(world, faulty).await;
+        }]);
+        site.promote(healthy, false).await?;
+        self.finish(healthy).await
     }
 
     /// Checks the promoted cluster, resumes it through `node`, and lets every transfer finish there.

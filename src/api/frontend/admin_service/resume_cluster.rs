@@ -2,12 +2,13 @@
 //! runs that the operator may not expect. A restored cluster then continues the backup schedule of its source.
 
 mod expired;
+mod successors;
 mod takeover;
 
 use std::time::Duration;
 
 use bristlecone_backup::agent::Purpose;
-use bristlecone_backup::{PointRef, PointSelector, format_time};
+use bristlecone_backup::{CLOCK_DIFFERENCE_MAX, PointRef, PointSelector, format_time};
 use bristlecone_engine::metadata::backup;
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::reply;
@@ -18,14 +19,13 @@ use bristlecone_proto::node::{Done, meta_call};
 use bristlecone_proto::record::Restore;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::successors::Successors;
 use super::{Admin, Result};
 
 /// The source counts as stopped once it has missed this many points of a continuous backup.
 const MISSED_POINTS: u32 = 3;
 /// The longest wait for that.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// How far the source's clock may be ahead, in nanoseconds.
-const CLOCK_DIFFERENCE_MAX: i64 = 600 * 1_000_000_000;
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const DESTINATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -46,7 +46,12 @@ pub(crate) async fn resume_cluster(
     if request.allow_outbound && !view.is_clone() {
         return Err(reply::invalid_argument("--allow-outbound is only for a cluster that was restored with --clone"));
     }
-    let intent = takeover::intent(&view, &request)?;
+    let checks_source = view.hold() == Some(HoldKind::Restored) && !request.force;
+    let successors = match checks_source || !request.take_over.is_empty() {
+        true => Successors::find(admin, &view).await,
+        false => Successors::default(),
+    };
+    let intent = takeover::intent(&view, &request, &successors)?;
     notes.extend(expired::check(admin, &view, &request, deadline).await?);
     match (view.hold().filter(|_| !request.force), &view.cluster.restore) {
         (Some(HoldKind::ReadOnly), _) => {
@@ -56,7 +61,7 @@ pub(crate) async fn resume_cluster(
             ));
         }
         (Some(HoldKind::Restored), Some(restore)) if !restore.is_clone => {
-            notes.extend(check_source(admin, restore).await?);
+            notes.extend(check_source(admin, restore, &successors).await?);
         }
         (Some(HoldKind::Restored | HoldKind::Operator | HoldKind::Replaced) | None, _) => {}
     }
@@ -104,22 +109,18 @@ async fn continue_backups(admin: &Admin, inherited: SetSchedule, deadline: Insta
 
 /// Fails if the source still stores restore points. If its store cannot be read, this only returns a warning, because
 /// the store may have been lost in the same disaster.
-async fn check_source(admin: &Admin, restore: &Restore) -> Result<Option<String>> {
+async fn check_source(admin: &Admin, restore: &Restore, successors: &Successors) -> Result<Option<String>> {
     if restore.source_backup_uri.is_empty() {
         return Ok(None);
     }
     let source = &restore.source_cluster_id;
-    match takeover::successors(admin, source, &restore.source_backup_uri).await.as_deref() {
-        // An earlier call has stopped the source, which may still store points.
-        Ok([.., last]) if *last == admin.meta.view().cluster.cluster_id => return Ok(None),
-        Ok([.., last]) => {
-            return Err(reply::failed_precondition(format!(
-                "cluster {last} has already taken over from cluster {source}, and may run the same workflows. Stop \
-                 it for good, and pass --force"
-            )));
-        }
-        Ok([]) => {}
-        Err(error) => return Ok(Some(format!("cannot check that cluster {source} has stopped: {error:#}"))),
+    successors.refuse_rivals()?;
+    if let Some(reason) = &successors.failure {
+        return Ok(Some(format!("cannot check that cluster {source} has stopped: {reason}")));
+    }
+    // An earlier call has stopped the source, which may still store points.
+    if successors.includes_this_cluster() {
+        return Ok(None);
     }
     match next_point(admin, restore).await {
         Ok(None) => Ok(None),

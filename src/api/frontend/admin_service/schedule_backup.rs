@@ -1,4 +1,4 @@
-//! `ScheduleBackup` replaces the backup schedule, or turns backups off.
+//! `ScheduleBackup` replaces the backup schedule, turns backups off, or forgets a former destination.
 
 use std::time::Duration;
 
@@ -26,6 +26,22 @@ pub(crate) async fn schedule_backup(
     request: ScheduleBackupRequest,
     deadline: Instant,
 ) -> Result<ScheduleBackupResponse> {
+    let (change, notes) = match request.forget.is_empty() {
+        true => replace(admin, request, deadline).await?,
+        false => (forget(admin, request).await?, Vec::new()),
+    };
+    admin.meta.call(call(change), deadline).await?;
+    // The response must not show the previous schedule.
+    admin.meta.catch_up().await?;
+    Ok(ScheduleBackupResponse { state: Some((*admin.meta.view().backup).clone()), notes })
+}
+
+/// Returns the change that replaces the schedule, and notes for the operator.
+async fn replace(
+    admin: &Admin,
+    request: ScheduleBackupRequest,
+    deadline: Instant,
+) -> Result<(change::Kind, Vec<String>)> {
     let (schedule, mut notes) = if request.off {
         if request != (ScheduleBackupRequest { off: true, force: request.force, ..ScheduleBackupRequest::default() }) {
             return Err(reply::invalid_argument("--off cannot be combined with other settings"));
@@ -49,13 +65,27 @@ pub(crate) async fn schedule_backup(
     };
     let before = admin.meta.view().backup.clone();
     let is_left = |old: &&Target| schedule.target.as_ref().is_none_or(|new| new.uri != old.uri);
-    notes.extend(before.target.as_ref().filter(is_left).filter(|_| is_continuous(&before)).map(|old| {
-        format!("a standby of {} gets no more points, and its takeover would not stop this cluster", old.uri)
+    notes.extend(before.target.as_ref().filter(is_left).map(|Target { uri, .. }| {
+        format!(
+            "{uri} gets no more points, but a takeover record there still stops this cluster. Before you give up that \
+             store, pass its URI to `bristlecone backup schedule --forget`"
+        )
     }));
-    admin.meta.call(call(change::Kind::SetSchedule(schedule)), deadline).await?;
-    // The response must not show the previous schedule.
+    Ok((change::Kind::SetSchedule(schedule), notes))
+}
+
+async fn forget(admin: &Admin, mut request: ScheduleBackupRequest) -> Result<change::Kind> {
+    let uri = std::mem::take(&mut request.forget);
+    if request != ScheduleBackupRequest::default() {
+        return Err(reply::invalid_argument("--forget cannot be combined with other settings"));
+    }
     admin.meta.catch_up().await?;
-    Ok(ScheduleBackupResponse { state: Some((*admin.meta.view().backup).clone()), notes })
+    if admin.meta.view().backup.former_targets.iter().all(|former| former.uri != uri) {
+        return Err(reply::failed_precondition(
+            "that is not a former destination; `bristlecone backup schedule` lists them",
+        ));
+    }
+    Ok(change::Kind::ForgetTarget(uri))
 }
 
 /// Rejects a schedule that has a `loss` of restore points, or that ends continuous backup.
