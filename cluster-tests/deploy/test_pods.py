@@ -220,16 +220,17 @@ def test_backs_up_on_a_schedule_for_a_restore_and_a_standby(release, namespace):
     release.cli("backup", "run")
 
     environment += destroy(4)
-    install, promote = procedure("A standby")
+    install, status, promote = procedure("A standby")
     (release.directory / "values.yaml").write_text(json.dumps(values | {"replicas": 3}))
     release.shell(environment + install)
+    eventually(lambda: release.shell(status), "the standby has no problems")
     release.shell('helm upgrade bristlecone "$CHART" --reset-then-reuse-values --wait --set podLabels.restarted=once')
     with pytest.raises(CommandFailed):
         release.shell('helm upgrade bristlecone "$CHART" --reset-values --values values.yaml')
     assert "Promote the standby" in release.shell("kubectl logs job/bristlecone-health")
     release.shell(environment + promote)
     release.wait_until_healthy(3)
-    assert "TERMINATED" in temporal("workflow", "describe", "--workflow-id=survivor")
+    assert "STATUS_TERMINATED" in temporal("workflow", "describe", "--workflow-id=survivor", "--output=json")
 
 
 def served_certificate(host, ca):

@@ -308,7 +308,7 @@ def test_a_change_of_the_backup_key_leaves_no_gap(node, tmp_path):
         first = source.backup_status(lambda status: status["key_id"] != old_id and status["upload"])
         source.close_runs("default", "during")
         status = source.backup_status(lambda status: status["newest_point"] != first["newest_point"])
-        assert status["old_keys"] == [{"id": old_id, "needed": True, "needed_before": None}]
+        assert status["old_keys"] == [{"id": old_id, "needed": True, "needed_for": None, "needed_before": None}]
         offline("verify", both)
 
         restart()

@@ -178,6 +178,22 @@ def test_a_new_key_is_named_and_then_followed_without_a_new_load(sites, tmp_path
     assert standby.log_file(1).read_text().count("is loading a base") == 1
 
 
+def test_a_former_destination_keeps_its_key_needed(sites, tmp_path):
+    keys, new = tmp_path / "keys", tmp_path / "new"
+    standby = sites.standby(backup_key_file=keys)
+    for file in keys, new:
+        standby.cli("backup", "generate-key", file, variables={})
+    primary = sites.primary(backup_key_file=keys)
+    standby.follow()
+    primary.cli("backup", "schedule", f"--to={(tmp_path / 'moved').as_uri()}", "--continuous")
+    primary.kill_all()
+    keys.write_text(new.read_text() + keys.read_text())
+    primary.start_all()
+    eventually(lambda: "is needed for takeover records" in primary.cli("backup", "status"), "the advice")
+    standby.promote()
+    standby.take_over(primary)
+
+
 def test_a_standby_follows_one_cluster_and_a_primary_has_one_successor(sites):
     first, second = sites.standby(), sites.standby()
     first.await_problem("backups")
@@ -199,8 +215,8 @@ def test_a_standby_follows_one_cluster_and_a_primary_has_one_successor(sites):
     assert "is still running" in first.cli("cluster", "resume", "--take-over", primary.id, succeeds=False)
     first.cli("cluster", "resume", "--take-over", foreign.id, "--force", succeeds=False)
     primary.write("second")
+    first.cli("backup", "schedule", "--off")
     first.take_over(primary)
-    first.write("discarded")
     second.promote()
     for flags in [], ["--force"]:
         refusal = second.cli("cluster", "resume", "--take-over", primary.id, *flags, succeeds=False)
@@ -210,9 +226,49 @@ def test_a_standby_follows_one_cluster_and_a_primary_has_one_successor(sites):
     assert len(list(sites.bucket.glob(f"{successor}/takeovers/*"))) == 1
     second.write("kept")
     foreign.write("unaffected")
+    assert second.id in primary.cli("cluster", "resume", "--take-over", first.id, "--force", succeeds=False)
+    primary.take_over(second)
+    primary.write("taken back")
 
 
-def test_a_primary_whose_backups_have_moved_is_stopped_from_the_former_place(sites, tmp_path):
+def test_an_undo_stops_the_end_of_a_chain_of_successors(sites):
+    chain = [sites.primary()]
+    for _ in range(2):
+        standby = sites.standby()
+        standby.follow()
+        standby.promote()
+        standby.take_over(chain[-1])
+        chain.append(standby)
+    first, second, third = chain
+    assert third.id in first.cli("cluster", "resume", "--take-over", second.id, "--force", succeeds=False)
+    first.take_over(third)
+    first.take_over(third)
+    first.write("taken back")
+    assert sites.standby().follow()["source_cluster_id"] == first.id
+
+
+def test_two_successors_of_an_outage_are_reported_until_one_is_stopped(sites):
+    primary, both = sites.primary(), [sites.standby(), sites.standby()]
+    for standby in both:
+        standby.follow()
+    primary.kill_all()
+    gone = sites.bucket.rename(sites.bucket.with_name("gone"))
+    for standby in both:
+        standby.promote()
+        standby.cli("cluster", "resume", "--take-over", primary.id)
+    first, second = both
+    second.kill_all()
+    shutil.copytree(gone, sites.bucket, dirs_exist_ok=True)
+    eventually(lambda: first.cli("backup", "status"), "the first takeover to finish")
+    second.restart(1)
+    eventually(lambda: first.id in second.cli("backup", "status", succeeds=False), "the warning")
+    eventually(lambda: "takeovers_unwritten 1" in second.get("/metrics"), "the metric", retry_on=OSError)
+    second.take_over(first)
+    eventually(lambda: "takeovers_unwritten 0" in second.get("/metrics"), "the alert to end")
+
+
+@pytest.mark.parametrize("place", ["former", "current"])
+def test_a_takeover_at_either_place_of_moved_backups_is_seen_at_the_other(sites, tmp_path, place):
     primary, left, moved = sites.primary(), sites.standby(), sites.standby()
     for standby in left, moved:
         standby.follow()
@@ -222,20 +278,22 @@ def test_a_primary_whose_backups_have_moved_is_stopped_from_the_former_place(sit
     moved.kill_all()
     moved.extra_flags["standby-of"] = new
     moved.follow()
-    moved.promote("--clone")
+    moved.promote()
     assert moved.ids() == ["first", "second"]
 
     primary.kill_all()
     left.promote()
-    left.cli("cluster", "resume", "--take-over", primary.id)
-    left.write("discarded")
+    successor, other = (left, moved) if place == "former" else (moved, left)
+    successor.cli("cluster", "resume", "--take-over", primary.id)
+    assert successor.id in other.cli("cluster", "resume", "--take-over", primary.id, succeeds=False)
     primary.restart(1)
-    eventually(lambda: left.id in primary.problems(), "the primary to find the record")
-    primary.take_over(left)
+    eventually(lambda: successor.id in primary.problems(), "the primary to find the record")
+    primary.take_over(successor)
 
     (sites.bucket / primary.id / "takeovers").mkdir(exist_ok=True)
     (sites.bucket / primary.id / "takeovers/a_b.takeover").write_text("corrupt")
     eventually(lambda: "takeover_check_failing 1" in primary.get("/metrics"), "the failure")
+    assert "--forget" in primary.cli("backup", "status", succeeds=False)
     assert "not a former" in primary.cli("backup", "schedule", f"--forget={new}", succeeds=False)
     settings = primary.json("backup", "schedule", f"--forget={old}")
     assert (settings["destination"], settings["continuous"], settings["former_destinations"]) == (new, True, [])
@@ -302,12 +360,15 @@ def test_a_lone_survivor_is_promoted_without_the_bucket(sites, remedy):
 
 
 def test_an_abandoned_switchover_is_not_finished_at_its_old_point(sites):
-    primary, standby = sites.primary(), sites.standby()
+    primary, standby = sites.primary(is_secured=True), sites.standby(is_secured=True)
     standby.follow()
     primary.cli("cluster", "hold", "--read-only")
     assert standby.promote("--switchover")["has_every_write"]
+    assert "End the hold first" in primary.cli("backup", "schedule", "--off", succeeds=False)
     primary.cli("cluster", "resume", "--force")
     primary.write("second")
+    # The sites have different CAs.
+    assert "may be running" in standby.cli("cluster", "resume", "--take-over", primary.id, succeeds=False)
     primary.kill_all()
     assert "To lose the writes" in standby.cli("cluster", "resume", "--take-over", primary.id, succeeds=False)
 

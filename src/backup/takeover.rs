@@ -7,7 +7,7 @@
 use bristlecone_engine::metadata::backup::TAKEOVERS_MAX;
 use bristlecone_objects::frame::{HEADER_BYTES, Header};
 use bristlecone_proto::Message;
-use bristlecone_proto::backup::Takeover;
+use bristlecone_proto::backup::{Takeover, UnwrittenTakeover};
 
 use super::names::TAKEOVERS;
 use super::{Error, PointSelector, Repository};
@@ -53,12 +53,18 @@ impl Repository {
     /// Stores a record, with the key of the cluster's newest point. Idempotent.
     ///
     /// # Errors
-    /// [`Error::NoMatch`] if the cluster has no backups here, [`Error::Key`] if that key is missing, or
+    /// [`Error::NoMatch`] if nothing shows that the cluster looks here, [`Error::Key`] if that key is missing, or
     /// [`Error::Store`].
-    pub async fn put_takeover(&self, record: &Takeover) -> Result<(), Error> {
-        let (newest, mut sealing) = (self.find_point(&PointSelector::Latest).await?.key(), self.clone());
+    pub async fn put_takeover(&self, takeover: &UnwrittenTakeover) -> Result<(), Error> {
+        let (record, mut sealing) = (takeover.record.clone().unwrap_or_default(), self.clone());
+        let newest = match self.find_point(&PointSelector::Latest).await {
+            Err(Error::NoMatch(_)) if takeover.is_watched => None,
+            newest => Some(newest?.key()),
+        };
         // A corrupt point must not prevent the record, so this node's own key is the fallback.
-        if let Ok(header) = Header::decode(&newest, &self.get_prefix(&newest, HEADER_BYTES).await?) {
+        if let Some(newest) = newest
+            && let Ok(header) = Header::decode(&newest, &self.get_prefix(&newest, HEADER_BYTES).await?)
+        {
             let with_key = |id: String| {
                 let keys = self.keys.as_ref().and_then(|keys| keys.encrypting_with(&id));
                 keys.ok_or_else(|| Error::Key(format!("--backup-key-file lacks that cluster's key {id}")))
@@ -73,7 +79,7 @@ impl Repository {
     ///
     /// # Errors
     /// [`Error::Store`].
-    pub async fn delete_takeover(&self, record: &Takeover) -> Result<(), Error> {
+    pub async fn delete_takeover(&self, record: &TakeoverRef) -> Result<(), Error> {
         Ok(self.store.delete(&key(&record.id, &record.successor_id)).await?)
     }
 }

@@ -494,7 +494,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The takeover record cannot be stored, so the old cluster may run again.
+          summary: A takeover is unfinished, so another cluster may run the same workflows.
           runbook_url: docs/operate/runbook.md#bristleconetakeoverunrecorded
 
       - alert: BristleconeTakeoverCheckFailing

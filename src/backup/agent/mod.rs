@@ -9,6 +9,7 @@
 //! | `flush.rs` | Has a last restore point stored when this node stops |
 //! | `status.rs` | Collects the members' reports, and derives warnings |
 //! | `takeover.rs` | Finds out that the cluster has been replaced, and records its own takeovers |
+//! | `lineage.rs` | Finds the other clusters that have taken over the same workflows |
 //!
 //! # Contract
 //! Every call may be repeated or abandoned. Objects are encrypted with the key that the metadata names, and a node that
@@ -16,12 +17,14 @@
 
 mod destination;
 mod flush;
+mod lineage;
 mod positions;
 mod retention;
 mod status;
 mod takeover;
 mod uploads;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bristlecone_machine::reply;
@@ -35,6 +38,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 pub use self::destination::Purpose;
+pub use self::lineage::{Lineage, ListedTakeover};
 pub use self::status::{
     current_as_of, damage_warnings, foreign_point_warning, overdue, restorable, verification_overdue,
 };
@@ -91,6 +95,10 @@ pub struct BackupAgent {
     /// Set while this node coordinates backups.
     coordinator: Mutex<Option<CoordinatorReport>>,
     flush_requests: Notify,
+    /// Why this node cannot look for takeover records, by URI.
+    failed_checks: Mutex<BTreeMap<String, String>>,
+    /// Why its last attempts did not finish this cluster's takeovers, by the replaced cluster and the URI.
+    failed_takeovers: Mutex<BTreeMap<(String, String), String>>,
 }
 
 impl BackupAgent {
@@ -101,6 +109,8 @@ impl BackupAgent {
             ctx,
             coordinator: Mutex::default(),
             flush_requests: Notify::new(),
+            failed_checks: Mutex::default(),
+            failed_takeovers: Mutex::default(),
         }
     }
 

@@ -39,14 +39,7 @@ impl BackupAgent {
                 target.uri
             )
         }));
-        warnings.extend(state.unwritten_takeovers.iter().map(|takeover| {
-            let (uri, replaced) = (&takeover.uri, takeover.record.clone().unwrap_or_default().cluster_id);
-            format!(
-                "takeover not recorded: the nodes cannot write to {uri}, so cluster {replaced} would run its workflows \
-                 again. They keep trying. Once that cluster is gone for good, run `bristlecone cluster resume \
-                 --no-take-over`"
-            )
-        }));
+        warnings.extend(self.takeover_warnings(&state));
         BackupStatusResponse { state: Some(state), nodes, warnings, now: Some(timestamp(now)) }
     }
 

@@ -5,7 +5,7 @@
 //! needed. Only a valid record holds a node. A store that fails never does, and does not delay the checks of the
 //! others.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_base::members::ask_members;
@@ -13,7 +13,7 @@ use bristlecone_engine::metadata::backup;
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_machine::time::timestamp;
-use bristlecone_proto::backup::{Takeover, Target, UnwrittenTakeover, call, change};
+use bristlecone_proto::backup::{State, Takeover, Target, UnwrittenTakeover, call, change};
 use bristlecone_storage::runtime::tick;
 use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
@@ -56,20 +56,38 @@ impl BackupAgent {
         }
     }
 
-    /// Stores a record, and removes it from the metadata.
+    /// Stores a record, and makes this cluster watch that store, where a later successor will find it.
     ///
     /// # Errors
     /// The store or the metadata cannot be written, or the replaced cluster's backups are not there, as on a volume
-    /// that is not mounted. The nodes keep trying.
-    pub fn write_takeover(&self, takeover: UnwrittenTakeover) -> BoxFuture<'_, Result<()>> {
+    /// that is not mounted.
+    pub fn write_takeover<'a>(&'a self, takeover: &'a UnwrittenTakeover) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let record = takeover.record.clone().unwrap_or_default();
-            let repository = self.repository_of(&record.cluster_id, &takeover.uri)?;
-            in_time(repository.put_takeover(&record)).await?;
-            tracing::info!(replaced = record.cluster_id, uri = takeover.uri, "stored a takeover record");
-            let remove = backup::call(change::Kind::RemoveTakeover(takeover));
-            self.ctx.meta.call(remove, Instant::now() + STORE_TIMEOUT).await.map(drop)
+            let (replaced, uri) = place_of(takeover);
+            in_time(self.repository_of(&replaced, &uri)?.put_takeover(takeover)).await?;
+            tracing::info!(replaced, uri, "stored a takeover record");
+            self.watch_store(uri).await
         })
+    }
+
+    /// Describes the unfinished takeovers, and the former targets that this node cannot check.
+    pub(super) fn takeover_warnings(&self, state: &State) -> Vec<String> {
+        let unwritten = state.unwritten_takeovers.iter().map(place_of).map(|place| {
+            let reason = self.failed_takeovers.lock().get(&place).cloned();
+            let ((replaced, uri), reason) = (place, reason.unwrap_or_else(|| "its record is not stored yet".into()));
+            format!(
+                "takeover unfinished: of cluster {replaced}, in {uri}: {reason}. The nodes keep trying. Once no other \
+                 cluster can run these workflows, run `bristlecone cluster resume --no-take-over`"
+            )
+        });
+        let unchecked = state.former_targets.iter().filter_map(|Target { uri, .. }| {
+            let reason = self.failed_checks.lock().get(uri).cloned()?;
+            Some(format!(
+                "takeover check failing: a record in {uri} would not stop this cluster: {reason}. If nothing will be \
+                 restored from there, pass that URI to `bristlecone backup schedule --forget`"
+            ))
+        });
+        unwritten.chain(unchecked).collect()
     }
 
     /// Runs until the node stops.
@@ -80,31 +98,32 @@ impl BackupAgent {
     async fn keep_checking(&self) {
         let (mut view, mut targets) = (self.ctx.meta.watch(), Vec::new());
         loop {
-            let failing = AtomicUsize::new(0);
-            let checks = join_all(targets.iter().map(|target| self.keep_checking_target(target, &failing)));
+            let checks = join_all(targets.iter().map(|target| self.keep_checking_target(target)));
             tokio::select! {
                 biased;
                 Ok(_) = view.wait_for(|view| backup::takeover_targets(&view.backup).ne(&targets)) => {}
                 _ = checks, if !targets.is_empty() => {}
                 else => return,
             }
+            self.failed_checks.lock().clear();
             metrics::gauge!("takeover_check_failing").set(0);
             targets = backup::takeover_targets(&view.borrow().backup).cloned().collect();
         }
     }
 
-    /// Never returns. `failing` counts the targets whose last check failed.
-    async fn keep_checking_target(&self, target: &Target, failing: &AtomicUsize) {
-        let mut was_failing = false;
+    async fn keep_checking_target(&self, target: &Target) {
         loop {
-            let failure = self.check_target(target).await.err().map(|failure| failure.message);
-            if let Some(reason) = failure.as_ref().filter(|_| !was_failing) {
+            let failure = self.check_target(target).await.err();
+            let was_failing = match &failure {
+                Some(failure) => {
+                    self.failed_checks.lock().insert(target.uri.clone(), failure.message.clone()).is_some()
+                }
+                None => self.failed_checks.lock().remove(&target.uri).is_some(),
+            };
+            if let Some(reason) = failure.map(|failure| failure.message).filter(|_| !was_failing) {
                 tracing::warn!(uri = target.uri, reason, "cannot look for a takeover record; will retry");
             }
-            failing.fetch_add(usize::from(failure.is_some()), Ordering::Relaxed);
-            failing.fetch_sub(usize::from(was_failing), Ordering::Relaxed);
-            was_failing = failure.is_some();
-            metrics::gauge!("takeover_check_failing").set(u8::from(failing.load(Ordering::Relaxed) > 0));
+            metrics::gauge!("takeover_check_failing").set(u8::from(!self.failed_checks.lock().is_empty()));
             tick(self.takeover_interval()).await;
         }
     }
@@ -131,15 +150,56 @@ impl BackupAgent {
         let mut view = self.ctx.meta.watch();
         while view.wait_for(|view| !view.backup.unwritten_takeovers.is_empty() && !view.is_held()).await.is_ok() {
             sleep(self.takeover_interval()).await;
+            let mut failures = BTreeMap::new();
             for takeover in self.ctx.meta.view().backup.unwritten_takeovers.clone() {
-                // The status and a metric report it.
-                drop(self.write_takeover(takeover).await);
+                let failure = self.finish_takeover(&takeover).await.err();
+                failures.extend(failure.map(|failure| (place_of(&takeover), failure.message)));
             }
+            *self.failed_takeovers.lock() = failures;
         }
+    }
+
+    /// While the store was down, another cluster may have taken over too. Only an operator can choose between the two,
+    /// so the takeover then stays unfinished, which raises an alert.
+    async fn finish_takeover(&self, takeover: &UnwrittenTakeover) -> Result<()> {
+        let (record, mut lineage) = (takeover.record.clone().unwrap_or_default(), self.lineage().await);
+        if lineage.records.iter().any(|listed| listed.name.id == record.id && listed.uri == takeover.uri) {
+            self.watch_store(takeover.uri.clone()).await?;
+        } else {
+            self.write_takeover(takeover).await?;
+            lineage = self.lineage().await;
+        }
+        if let Some(rival) = lineage.current().into_iter().find(|id| *id != self.ctx.meta.view().cluster.cluster_id) {
+            return Err(unavailable(&format!(
+                "cluster {rival} has taken over too. On the one that you keep, run `bristlecone cluster resume --force \
+                 --take-over` with the id of the other"
+            )));
+        }
+        match lineage.failures.get(&takeover.uri) {
+            Some(reason) => Err(unavailable(reason)),
+            None => self.change(change::Kind::RemoveTakeover(takeover.clone())).await,
+        }
+    }
+
+    async fn watch_store(&self, uri: String) -> Result<()> {
+        if backup::takeover_targets(&self.ctx.meta.view().backup).any(|target| target.uri == uri) {
+            return Ok(());
+        }
+        let key_id = self.report().key_ids.into_iter().next().unwrap_or_default();
+        self.change(change::Kind::WatchTarget(Target { uri, key_id })).await
+    }
+
+    async fn change(&self, change: change::Kind) -> Result<()> {
+        self.ctx.meta.call(backup::call(change), Instant::now() + STORE_TIMEOUT).await.map(drop)
     }
 }
 
-async fn in_time<T>(work: impl Future<Output = std::result::Result<T, Error>>) -> Result<T> {
+/// Returns the id of the replaced cluster, and the URI.
+fn place_of(takeover: &UnwrittenTakeover) -> (String, String) {
+    (takeover.record.clone().unwrap_or_default().cluster_id, takeover.uri.clone())
+}
+
+pub(super) async fn in_time<T>(work: impl Future<Output = std::result::Result<T, Error>>) -> Result<T> {
     let outcome = timeout(STORE_TIMEOUT, work).await.map_err(|_| unavailable("the store did not respond in time"))?;
     outcome.map_err(|error| unavailable(&error.to_string()))
 }

@@ -101,8 +101,10 @@ pub(super) struct UploadView {
 #[derive(Debug, Serialize)]
 struct OldKeyView {
     id: String,
-    /// A stored restore point may need the key.
+    /// A stored restore point or a takeover record may need the key.
     needed: bool,
+    /// A former destination whose takeover records would have this key.
+    needed_for: Option<String>,
     /// The time of the first point that does not need it, once there is one.
     needed_before: Option<String>,
 }
@@ -153,9 +155,11 @@ impl StatusView {
         let current_as_of = periods.last().map(|(_, until)| *until);
         let period = |(from, until)| PeriodView { from: format_time(from), until: format_time(until) };
         let failures = coordinator.iter().flat_map(|(_, report)| &report.failures);
+        let former_with = |id: &str| state.former_targets.iter().find(|it| it.key_id == id).map(|it| it.uri.clone());
         let old_keys = progress.retired_keys.iter().map(|key| OldKeyView {
             id: key.id.clone(),
-            needed: is_key_needed(&progress, key),
+            needed: is_key_needed(&progress, key) || former_with(&key.id).is_some(),
+            needed_for: former_with(&key.id),
             needed_before: key.needed_before.map(time),
         });
         Self {
@@ -231,7 +235,10 @@ impl StatusView {
         if let Some(GapView { from: Some(from), until: Some(until), reason }) = &self.last_gap {
             lines.push(format!("Last gap:    {from} to {until}, because {reason}"));
         }
-        lines.extend(self.old_keys.iter().map(|OldKeyView { id, needed, needed_before }| {
+        lines.extend(self.old_keys.iter().map(|OldKeyView { id, needed, needed_for, needed_before }| {
+            if let Some(uri) = needed_for {
+                return format!("Old key:     {id} is needed for takeover records in {uri}");
+            }
             match (needed, needed_before) {
                 (false, _) => {
                     format!("Old key:     {id} can be removed: no restore point in this destination needs it")

@@ -8,6 +8,7 @@ use bristlecone_proto::admin::ResumeClusterRequest;
 use bristlecone_proto::record::Restore;
 use futures::future::join_all;
 use serde_json::json;
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::super::Outcome;
@@ -16,7 +17,7 @@ use super::client::{self, Admin, Target, rpc_error, with_deadline};
 use crate::output::{self, print_json, print_line};
 
 /// Includes the time for which the server counts expired runs, watches the source's backups, and checks their store.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(90);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 /// A node of the source that does not respond in this time counts as stopped.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -96,7 +97,16 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
     let (connection, source) = (target.resolve()?, &restore.source_cluster_id);
     let ask = async |address: &String| {
         let mut admin = Admin::new(connection.connector.channel(address, Some(SOURCE_TIMEOUT)).ok()?);
-        let status = timeout(SOURCE_TIMEOUT, client::status(&mut admin)).await.ok()?.ok()?;
+        let status = timeout(SOURCE_TIMEOUT, client::status(&mut admin)).await.ok()?;
+        // The other site may have its own CA and keys.
+        if let Err(error) = &status
+            && matches!(timeout(SOURCE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+        {
+            output::warn(format_args!(
+                "cluster {source} may be running: {address} is open, but not identified: {error}"
+            ));
+        }
+        let status = status.ok()?;
         let cluster = status.cluster.filter(|_| status.replaced_by.is_none())?;
         // The new cluster may have the same addresses.
         (cluster.cluster_id == *source).then(|| (address.clone(), cluster))

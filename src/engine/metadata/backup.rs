@@ -29,7 +29,7 @@ const RETIRED_KEYS_MAX: usize = 32;
 /// The most takeovers of each kind that are remembered: found, undone and unwritten.
 pub const TAKEOVERS_MAX: usize = 64;
 /// Every node lists each former target every few seconds.
-const FORMER_TARGETS_MAX: usize = 4;
+const FORMER_TARGETS_MAX: usize = 8;
 
 /// Returns the metadata call that makes a change.
 pub fn call(kind: change::Kind) -> meta_call::Kind {
@@ -152,6 +152,12 @@ pub(super) fn change(
         change::Kind::RemoveTakeover(takeover) => state.unwritten_takeovers.retain(|known| *known != takeover),
         change::Kind::UndoTakeover(id) => remember(&mut state.undone_takeovers, id, TAKEOVERS_MAX),
         change::Kind::ForgetTarget(uri) => state.former_targets.retain(|former| former.uri != uri),
+        change::Kind::WatchTarget(target) => {
+            if takeover_targets(before).all(|known| known.uri != target.uri) {
+                remember(&mut state.former_targets, target, FORMER_TARGETS_MAX);
+                state.configured.get_or_insert(timestamp(now));
+            }
+        }
         change::Kind::SaveProgress(save) => {
             if save.revision != state.revision {
                 return Err(reply::plain(
@@ -309,10 +315,12 @@ mod tests {
             view = apply(&view, change).expect("accepted");
             String::from_iter(takeover_targets(&view.backup).map(|target| target.uri.as_str()))
         };
-        let watched = ["a", "b", "a", "c", "d", "e", "f"].map(|uri| watched_after(run(uri, "")));
-        assert_eq!(watched, ["a", "ba", "ab", "cba", "dbac", "ebacd", "facde"]);
-        assert_eq!(watched_after(run("f", "key")), "facde");
-        assert_eq!(watched_after(change::Kind::SetSchedule(SetSchedule::default())), "cdef");
-        assert_eq!(watched_after(change::Kind::ForgetTarget("d".into())), "cef");
+        assert_eq!(["a", "b", "a", "c"].map(|uri| watched_after(run(uri, ""))), ["a", "ba", "ab", "cba"]);
+        assert_eq!(watched_after(run("c", "key")), "cba");
+        assert_eq!(watched_after(change::Kind::SetSchedule(SetSchedule::default())), "bac");
+        assert_eq!(watched_after(change::Kind::ForgetTarget("a".into())), "bc");
+        let watch = |uri: char| change::Kind::WatchTarget(Target { uri: uri.into(), ..Target::default() });
+        let watched = Vec::from_iter("defghijc".chars().map(watch).map(watched_after));
+        assert_eq!(watched[7], "cdefghij");
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
 
 use anyhow::{Context, bail, ensure};
+use bristlecone_engine::metadata::backup::takeover_targets;
 use bristlecone_engine::metadata::{MetaView, migration};
 use bristlecone_engine::put_row::PutRow;
 use bristlecone_machine::time::nanos;
@@ -196,6 +197,7 @@ fn inherited_backups(source: &backup::State) -> backup::State {
     backup::State {
         inherited: own.or_else(|| source.inherited.clone()),
         unwritten_takeovers: source.unwritten_takeovers.clone(),
+        source_uris: takeover_targets(source).map(|target| target.uri.clone()).collect(),
         ..backup::State::default()
     }
 }

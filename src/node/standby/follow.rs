@@ -185,6 +185,8 @@ impl Follower<'_> {
                 Some(takeover) => current.extend(Some(takeover.successor_id).filter(|id| !stored.contains(id))),
             }
         }
+        current.sort();
+        current.dedup();
         let uri = root.uri();
         match current.as_slice() {
             [only] => Ok(only.clone()),
@@ -193,7 +195,7 @@ impl Follower<'_> {
             ))),
             _ => Err(Error::NoMatch(format!(
                 "{uri} has backups of several clusters ({}); choose one with --standby-cluster-id",
-                stored.join(", ")
+                if current.is_empty() { stored } else { current }.join(", ")
             ))),
         }
     }

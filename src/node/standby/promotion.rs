@@ -148,7 +148,7 @@ fn check(site: &Site, request: &PromoteStandbyRequest) -> Result<(), Halt> {
         }
         Some(_) if may_lose => Err(Halt::Refused("a promotion has begun at a point that may lack writes".into())),
         None if may_lose => Err(Halt::Waiting(
-            "the primary's last restore point; run `bristlecone cluster hold --read-only` there".into(),
+            "the primary's last point; run `bristlecone cluster hold --read-only` there, and check its backups".into(),
         )),
         Some(_) | None => Ok(()),
     }

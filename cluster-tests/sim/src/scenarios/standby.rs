@@ -138,7 +138,7 @@ pub(super) async fn promotion_with_lasting_faults(seed: u64) -> anyhow::Result<(
 /// No peer can connect to one of the first members. It never gets the metadata, but it can win a shard's election.
 pub(super) async fn unreachable_first_member(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 8).await?;
-    for victim in [1, 2, 2] {
+    for victim in [1, 2] {
         let has_identity = async |node: Arc<SimNode>| {
             while !node.has_file("identity") {
                 sleep(Duration::from_millis(1)).await;
@@ -224,6 +224,8 @@ pub(super) async fn concurrent_takeovers(seed: u64) -> anyhow::Result<()> {
     let outcomes = join_all(sites.iter().map(|site| site.take_over(seed.is_multiple_of(2)))).await;
     let is_refused = |error: &anyhow::Error| error.to_string().contains("has already taken over");
     ensure!(outcomes.iter().any(|it| it.as_ref().is_err_and(is_refused)), "violated: takeover: {outcomes:?}");
+    let records = primary.repository.takeovers().await?;
+    ensure!(records.len() == outcomes.iter().flatten().count(), "violated: takeover: a refusal left {records:?}");
     Ok(())
 }
 

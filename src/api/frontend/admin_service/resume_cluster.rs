@@ -2,12 +2,11 @@
 //! runs that the operator may not expect. A restored cluster then continues the backup schedule of its source.
 
 mod expired;
-mod successors;
 mod takeover;
 
 use std::time::Duration;
 
-use bristlecone_backup::agent::Purpose;
+use bristlecone_backup::agent::{Lineage, Purpose};
 use bristlecone_backup::{CLOCK_DIFFERENCE_MAX, PointRef, PointSelector, format_time};
 use bristlecone_engine::metadata::backup;
 use bristlecone_engine::metadata::hold::HoldKind;
@@ -19,7 +18,7 @@ use bristlecone_proto::node::{Done, meta_call};
 use bristlecone_proto::record::Restore;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::successors::Successors;
+use self::takeover::Resume;
 use super::{Admin, Result};
 
 /// The source counts as stopped once it has missed this many points of a continuous backup.
@@ -47,11 +46,9 @@ pub(crate) async fn resume_cluster(
         return Err(reply::invalid_argument("--allow-outbound is only for a cluster that was restored with --clone"));
     }
     let checks_source = view.hold() == Some(HoldKind::Restored) && !request.force;
-    let successors = match checks_source || !request.take_over.is_empty() {
-        true => Successors::find(admin, &view).await,
-        false => Successors::default(),
-    };
-    let intent = takeover::intent(&view, &request, &successors)?;
+    let needs_lineage = checks_source || view.replaced_by().is_some() || !request.take_over.is_empty();
+    let lineage = if needs_lineage { admin.backup.lineage().await } else { Lineage::default() };
+    let intent = takeover::intent(&view, &request, &lineage)?;
     notes.extend(expired::check(admin, &view, &request, deadline).await?);
     match (view.hold().filter(|_| !request.force), &view.cluster.restore) {
         (Some(HoldKind::ReadOnly), _) => {
@@ -61,11 +58,14 @@ pub(crate) async fn resume_cluster(
             ));
         }
         (Some(HoldKind::Restored), Some(restore)) if !restore.is_clone => {
-            notes.extend(check_source(admin, restore, &successors).await?);
+            takeover::refuse_rivals(&view, &lineage, "")?;
+            notes.extend(check_source(admin, restore, &lineage).await?);
         }
         (Some(HoldKind::Restored | HoldKind::Operator | HoldKind::Replaced) | None, _) => {}
     }
-    let is_takeover_recorded = takeover::carry_out(admin, &view, intent, request.force, &mut notes, deadline).await?;
+    let is_takeover_recorded = Resume { admin, view: &view, request: &request, lineage: &lineage, deadline }
+        .carry_out(intent, &mut notes)
+        .await?;
     if request.allow_outbound {
         admin.meta.call(meta_call::Kind::AllowOutbound(Done {}), deadline).await?;
     }
@@ -109,17 +109,16 @@ async fn continue_backups(admin: &Admin, inherited: SetSchedule, deadline: Insta
 
 /// Fails if the source still stores restore points. If its store cannot be read, this only returns a warning, because
 /// the store may have been lost in the same disaster.
-async fn check_source(admin: &Admin, restore: &Restore, successors: &Successors) -> Result<Option<String>> {
+async fn check_source(admin: &Admin, restore: &Restore, lineage: &Lineage) -> Result<Option<String>> {
     if restore.source_backup_uri.is_empty() {
         return Ok(None);
     }
     let source = &restore.source_cluster_id;
-    successors.refuse_rivals()?;
-    if let Some(reason) = &successors.failure {
+    if let Some(reason) = lineage.failures.get(&restore.source_backup_uri) {
         return Ok(Some(format!("cannot check that cluster {source} has stopped: {reason}")));
     }
     // An earlier call has stopped the source, which may still store points.
-    if successors.includes_this_cluster() {
+    if lineage.current().contains(admin.meta.view().cluster.cluster_id.as_str()) {
         return Ok(None);
     }
     match next_point(admin, restore).await {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bristlecone_backup::agent::Purpose;
 use bristlecone_backup::format_time;
 use bristlecone_engine::metadata::backup::{call, is_continuous};
+use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::reply;
 use bristlecone_machine::retention::format_period;
 use bristlecone_machine::time::{duration, duration_nanos};
@@ -65,6 +66,14 @@ async fn replace(
     };
     let before = admin.meta.view().backup.clone();
     let is_left = |old: &&Target| schedule.target.as_ref().is_none_or(|new| new.uri != old.uri);
+    let is_switching = admin.meta.view().hold() == Some(HoldKind::ReadOnly) && is_continuous(&before);
+    let continues = before.target.as_ref().filter(is_left).is_none() && request.continuous;
+    if is_switching && !continues && !request.force {
+        return Err(reply::failed_precondition(
+            "the cluster is held read-only, so a standby would take the last point for one with every write, even \
+             after the hold has ended. End the hold first, or pass --force",
+        ));
+    }
     notes.extend(before.target.as_ref().filter(is_left).map(|Target { uri, .. }| {
         format!(
             "{uri} gets no more points, but a takeover record there still stops this cluster. Before you give up that \

@@ -53,7 +53,8 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("cluster_replaced", "1 if this node knows that another cluster has taken over.").transient(),
     gauge("takeover_check_failing", "1 while this node cannot look for a takeover record in the backup store.")
         .on_first_use(),
-    gauge("takeovers_unwritten", "Takeover records that this cluster has not been able to store yet.").transient(),
+    gauge("takeovers_unwritten", "Takeover records that are not stored yet, or that conflict with another.")
+        .transient(),
     gauge("standby_promotable", "1 if this standby node has a point. Only a standby has this series.")
         .transient()
         .on_first_use(),

@@ -49,18 +49,20 @@ would also run them before the first install.
             - -c
             # An election must not fail the upgrade.
             - |
-              {{- if contains "--standby-of=" (join " " (first $running.containers).args) }}
-              status=$(bristlecone standby status "$4" 2>&1)
-              case $status in
-                "not a standby"*) ;;
-                {{- if .Values.standby.of }}
-                *) set -- standby status "$4" ;;
-                {{- else }}
-                *) echo "$status"; echo "Promote the standby before you remove it from the values"; exit 1 ;;
+              check() {
+                {{- if contains "--standby-of=" (join " " (first $running.containers).args) }}
+                case $(bristlecone standby status "$4") in
+                  "not a standby"* | "") ;;
+                  {{- if .Values.standby.of }}
+                  *) set -- standby status "$4" ;;
+                  {{- else }}
+                  *) echo "Promote the standby before you remove it from the values"; return 1 ;;
+                  {{- end }}
+                esac
                 {{- end }}
-              esac
-              {{- end }}
-              for try in 1 2 3 4 5 6 7 8 9 10; do report=$(bristlecone "$@" 2>&1) && exit; sleep 2; done
+                bristlecone "$@"
+              }
+              for try in 1 2 3 4 5 6 7 8 9 10; do report=$(check "$@" 2>&1) && exit; sleep 2; done
               echo "$report"
               echo "If this upgrade is meant to repair the cluster, repeat it with --set upgradeChecks.health=false"
               exit 1

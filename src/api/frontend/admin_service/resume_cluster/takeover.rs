@@ -7,18 +7,21 @@
 //! The records are listed again after the write. So of two successors that can reach the store, at most one resumes
 //! without naming the other.
 
+use std::collections::BTreeSet;
+
+use bristlecone_backup::agent::{Lineage, ListedTakeover};
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_engine::metadata::{MetaView, backup};
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::ResumeClusterRequest;
 use bristlecone_proto::backup::{Takeover, UnwrittenTakeover, change};
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::{Hold, Restore};
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
-use super::successors::{Record, Successors, has_record, source_uris};
-use super::{Admin, LIST_TIMEOUT, Result};
+use super::{Admin, Result};
 
 /// The effect of a resume on other clusters.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -26,49 +29,58 @@ pub(super) enum Intent<'a> {
     None,
     /// The operator has declined a takeover, and any that is unfinished.
     Decline,
-    /// This cluster replaces the source of its restore, and the successor in the record.
-    TakeOver(&'a Restore, Option<&'a Record>),
-    /// This cluster undoes its own replacement, and replaces its successor in turn.
-    TakeBack(&'a Takeover),
+    /// This cluster replaces the source of its restore, and the named successor of that.
+    TakeOver(&'a Restore),
+    /// This cluster undoes its own replacement, and replaces the named successor in turn.
+    TakeBack,
+}
+
+/// A request, and what was known when it arrived.
+pub(super) struct Resume<'a> {
+    pub admin: &'a Admin,
+    pub view: &'a MetaView,
+    pub request: &'a ResumeClusterRequest,
+    pub lineage: &'a Lineage,
+    pub deadline: Instant,
 }
 
 /// Checks the request's choice.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` if it names the wrong cluster, or a choice is missing.
-pub(super) fn intent<'a>(
-    view: &'a MetaView,
-    request: &ResumeClusterRequest,
-    successors: &'a Successors,
-) -> Result<Intent<'a>> {
-    let (named, refuse) = (&request.take_over, |reason: String| Err(reply::failed_precondition(reason)));
+pub(super) fn intent<'a>(view: &'a MetaView, request: &ResumeClusterRequest, lineage: &Lineage) -> Result<Intent<'a>> {
+    let (named, refuse) = (request.take_over.as_str(), |reason: String| Err(reply::failed_precondition(reason)));
     if request.no_take_over && !named.is_empty() {
         return Err(reply::invalid_argument("pass either --take-over or --no-take-over"));
     }
-    if let Some(takeover @ Takeover { successor_id, .. }) = view.replaced_by() {
-        if named == successor_id && request.force {
-            return Ok(Intent::TakeBack(takeover));
+    let rivals = rivals(view, lineage);
+    let overlooks_rival = !rivals.is_empty() && !rivals.contains(named);
+    let is_successor = named != view.cluster.cluster_id
+        && (!lineage.written_by(named).is_empty() || view.takeovers.iter().any(|it| it.successor_id == named));
+    if let Some(takeover) = view.replaced_by() {
+        if is_successor && !overlooks_rival && request.force {
+            return Ok(Intent::TakeBack);
         }
+        let successor_id = rivals.first().copied().unwrap_or(&takeover.successor_id);
         return refuse(format!(
             "cluster {successor_id} has taken over this cluster's workflows. To return here without losing its work, \
              fail back as in docs/operate/standby.md. To discard all of that work and stop that cluster, pass \
              --take-over {successor_id} --force"
         ));
     }
-    let other = successors.record_of(named);
-    let take_over = |restore: &'a Restore, other: Option<&'a Record>| {
-        if restore.resumed.is_none() && (other.is_none() || !successors.is_current(named)) {
-            successors.refuse_rivals()?;
-        }
-        Ok(Intent::TakeOver(restore, other))
-    };
     match view.cluster.restore.as_ref().filter(|restore| !restore.is_clone) {
         _ if request.no_take_over => Ok(Intent::Decline),
-        Some(restore) if *named == restore.source_cluster_id => take_over(restore, None),
-        // The command that took the workflows back is being repeated.
-        _ if view.takeovers.iter().any(|undone| undone.successor_id == *named) => Ok(Intent::None),
-        Some(restore) if other.is_some() && request.force => take_over(restore, other),
-        Some(_) if other.is_some() => refuse(format!("this discards the work of cluster {named}; pass --force too")),
+        Some(restore)
+            if named == restore.source_cluster_id || (is_successor && request.force && view.takeovers.is_empty()) =>
+        {
+            if overlooks_rival && view.is_held() {
+                refuse_rivals(view, lineage, named)?;
+            }
+            Ok(Intent::TakeOver(restore))
+        }
+        // The command that took the workflows back is repeated, or continued with another successor.
+        _ if is_successor && request.force => Ok(Intent::TakeBack),
+        _ if is_successor => refuse(format!("this discards the work of cluster {named}; pass --force too")),
         Some(Restore { source_cluster_id: source, .. }) if !named.is_empty() => {
             refuse(format!("this cluster was restored from cluster {source}, and finds no successor with that id"))
         }
@@ -83,139 +95,228 @@ pub(super) fn intent<'a>(
     }
 }
 
-/// Returns whether a takeover was requested and its record is stored. If `is_forced`, the other cluster may be running.
+/// Checks that no successor runs these workflows, apart from this cluster and the `named` one.
 ///
 /// # Errors
-/// The metadata cannot be changed, or another cluster has taken over at the same time.
-pub(super) async fn carry_out(
-    admin: &Admin,
-    view: &MetaView,
-    intent: Intent<'_>,
-    is_forced: bool,
-    notes: &mut Vec<String>,
-    deadline: Instant,
-) -> Result<bool> {
-    let (record, uris) = match intent {
-        Intent::None => {
-            let is_undecided = view.hold() == Some(HoldKind::Restored) && !view.is_clone();
-            let note = "without --take-over, the source of the restore runs its workflows again if it starts";
-            notes.extend(is_undecided.then(|| note.to_owned()));
-            return Ok(false);
-        }
-        Intent::Decline => {
-            for unwritten in &view.backup.unwritten_takeovers {
-                admin.meta.call(backup::call(change::Kind::RemoveTakeover(unwritten.clone())), deadline).await?;
-            }
-            return Ok(false);
-        }
-        Intent::TakeOver(restore, _) => {
-            (admin.backup.new_takeover(&restore.source_cluster_id, &restore.point_id), source_uris(view, restore))
-        }
-        Intent::TakeBack(takeover) => {
-            (admin.backup.new_takeover(&takeover.successor_id, ""), uris_with(admin, view, takeover).await)
-        }
-    };
-    if uris.is_empty() {
-        let replaced = &record.cluster_id;
-        notes.push(format!("no backups of cluster {replaced} were found, so no record can stop it. Stop it yourself"));
-    }
-    let mut writes = Vec::from_iter(uris.iter().map(|uri| store(admin, view, record.clone(), uri, deadline)));
-    if let Intent::TakeOver(restore, Some(Record { name, uri, .. })) = intent {
-        writes.push(store(
-            admin,
-            view,
-            admin.backup.new_takeover(&name.successor_id, &restore.point_id),
-            uri,
-            deadline,
-        ));
-    }
-    let failures: Vec<_> = join_all(writes).await.into_iter().collect::<Result<_>>()?;
-    let (is_stored, has_failed) = (failures.contains(&None), failures.iter().any(Option::is_some));
-    notes.extend(failures.into_iter().flatten());
-    if is_stored && is_forced && view.is_held() {
-        sleep(admin.backup.takeover_interval() * 3 / 2).await;
-    }
-    match intent {
-        Intent::TakeBack(takeover) => undo(admin, view, &takeover.successor_id, &uris, deadline).await?,
-        Intent::TakeOver(restore, other) if is_stored => match Successors::find(admin, view).await.refuse_rivals() {
-            // The record for the named successor may be among the failed ones, which must not prevent the resume.
-            Err(rejection) if restore.resumed.is_some() || (other.is_some() && has_failed) => {
-                notes.push(rejection.message);
-            }
-            outcome => outcome?,
-        },
-        Intent::TakeOver(..) | Intent::None | Intent::Decline => {}
-    }
-    Ok(is_stored && !has_failed)
-}
-
-/// Stores a record at `uri`. If that fails, it leaves the record to the nodes, and returns a note.
-async fn store(
-    admin: &Admin,
-    view: &MetaView,
-    record: Takeover,
-    uri: &str,
-    deadline: Instant,
-) -> Result<Option<String>> {
-    let replaced = record.cluster_id.clone();
-    // A repeated command adds no second record.
-    if !view.is_held() && has_record(admin, uri, &replaced, &record.successor_id).await {
-        return Ok(None);
-    }
-    let is_same = |it: &&UnwrittenTakeover| it.uri == uri && it.record.iter().any(|it| it.cluster_id == replaced);
-    let earlier = view.backup.unwritten_takeovers.iter().find(is_same).cloned();
-    let unwritten = earlier.unwrap_or_else(|| UnwrittenTakeover { uri: uri.to_owned(), record: Some(record) });
-    admin.meta.call(backup::call(change::Kind::AddTakeover(unwritten.clone())), deadline).await?;
-    Ok(admin.backup.write_takeover(unwritten).await.err().map(|rejection| {
-        format!(
-            "the takeover is not recorded in {uri} yet: {}. The nodes keep trying. Until they succeed, make sure that \
-             cluster {replaced} does not run",
-            rejection.message
-        )
-    }))
-}
-
-/// Returns this cluster's destinations that have the record, because its writer continues its backups there. If none
-/// can be found, it returns all of them.
-async fn uris_with<'a>(admin: &Admin, view: &'a MetaView, record: &Takeover) -> Vec<&'a String> {
-    let all = Vec::from_iter(backup::takeover_targets(&view.backup).map(|target| &target.uri));
-    let found = join_all(all.iter().map(|uri| has_record(admin, uri, &record.cluster_id, &record.successor_id))).await;
-    all.into_iter().zip(&found).filter(|(_, has)| **has || !found.contains(&true)).map(|(uri, _)| uri).collect()
-}
-
-/// Undoes the takeovers of one successor. An operator's hold takes their place, whose end begins a grace period.
-async fn undo(admin: &Admin, view: &MetaView, successor_id: &str, uris: &[&String], deadline: Instant) -> Result<()> {
-    admin.meta.call(meta_call::Kind::Hold(Hold::default()), deadline).await?;
-    let limit = Instant::now() + LIST_TIMEOUT;
-    for takeover in view.takeovers.iter() {
-        if takeover.successor_id != successor_id {
-            continue;
-        }
-        admin.meta.call(backup::call(change::Kind::UndoTakeover(takeover.id.clone())), deadline).await?;
-        for uri in uris {
-            let Ok(repository) = admin.backup.repository_of(&takeover.cluster_id, uri) else { continue };
-            // Best effort: the store may forbid deletions, and the metadata already overrules the record.
-            drop(timeout_at(limit, repository.delete_takeover(takeover)).await);
-        }
-    }
-    admin.meta.view().replaced_by().map_or(Ok(()), |other| {
-        let reason = format!("cluster {} has taken over too; repeat the command with that id", other.successor_id);
-        Err(reply::failed_precondition(reason))
+/// `FAILED_PRECONDITION`, with the flags that stop it.
+pub(super) fn refuse_rivals(view: &MetaView, lineage: &Lineage, named: &str) -> Result<()> {
+    rivals(view, lineage).into_iter().find(|rival| *rival != named).map_or(Ok(()), |rival| {
+        Err(reply::failed_precondition(format!(
+            "cluster {rival} has already taken over these workflows. To discard its work and stop it, pass --take-over \
+             {rival} --force"
+        )))
     })
+}
+
+impl Resume<'_> {
+    /// Returns whether a takeover was requested and its records are stored.
+    ///
+    /// # Errors
+    /// The metadata cannot be changed, or a further successor must be named.
+    pub async fn carry_out(&self, intent: Intent<'_>, notes: &mut Vec<String>) -> Result<bool> {
+        let (Self { admin, view, .. }, named) = (self, &self.request.take_over);
+        let (required, optional) = match intent {
+            Intent::None => {
+                let is_undecided = view.hold() == Some(HoldKind::Restored) && !view.is_clone();
+                let note = "without --take-over, the source of the restore runs its workflows again if it starts";
+                notes.extend(is_undecided.then(|| note.to_owned()));
+                return Ok(false);
+            }
+            Intent::Decline => {
+                for unwritten in &view.backup.unwritten_takeovers {
+                    self.change(change::Kind::RemoveTakeover(unwritten.clone())).await?;
+                }
+                return Ok(false);
+            }
+            Intent::TakeOver(restore) => self.records_to_take_over(restore),
+            Intent::TakeBack => (self.records_to_take_back(), Vec::new()),
+        };
+        if required.is_empty() {
+            notes.push(format!("no backups of cluster {named} were found, so no record can stop it. Stop it yourself"));
+        }
+        let optional = Vec::from_iter(optional.iter().filter(|it| !self.is_repeated(it)));
+        let optional = join_all(optional.into_iter().map(|takeover| admin.backup.write_takeover(takeover)));
+        let (outcomes, _) = futures::join!(join_all(required.iter().map(|it| self.store(it))), optional);
+        let failures: Vec<_> = outcomes.into_iter().collect::<Result<_>>()?;
+        let (is_stored, has_failed) = (failures.contains(&None), failures.iter().any(Option::is_some));
+        notes.extend(failures.into_iter().flatten());
+        if is_stored {
+            notes.extend(self.list_again(intent).await?);
+        }
+        // Unless it is read-only, the other cluster may be running unseen: an idle one stores no points.
+        let is_read_only = matches!(intent, Intent::TakeOver(restore) if restore.read_only_since.is_some());
+        if is_stored && view.is_held() && (self.request.force || !is_read_only) {
+            sleep(admin.backup.takeover_interval() * 3 / 2).await;
+        }
+        if view.replaced_by().is_some() {
+            self.undo().await?;
+        }
+        Ok(is_stored && !has_failed)
+    }
+
+    /// Returns the records that must be stored, and those for the source's former destinations. These only tell the
+    /// standbys there of this takeover, so they are tried once.
+    fn records_to_take_over(&self, restore: &Restore) -> (Vec<UnwrittenTakeover>, Vec<UnwrittenTakeover>) {
+        let (state, named) = (&self.view.backup, &self.request.take_over);
+        // The restore may have read a copy of the backups, at which the source does not look.
+        let own = state.inherited.iter().filter_map(|it| it.target.as_ref()).map(|target| &target.uri);
+        let uris = BTreeSet::from_iter(own.chain([&restore.source_backup_uri]).filter(|uri| !uri.is_empty()));
+        let record = self.admin.backup.new_takeover(&restore.source_cluster_id, &restore.point_id);
+        let at = |uri: &String| UnwrittenTakeover { uri: uri.clone(), record: Some(record.clone()), is_watched: false };
+        let mut required = Vec::from_iter(uris.iter().copied().map(at));
+        if *named != restore.source_cluster_id {
+            required.extend(self.records_for_successor(named, &restore.point_id));
+        }
+        let is_other = |uri: &&String| !uris.contains(uri) && !self.lineage.failures.contains_key(*uri);
+        (required, state.source_uris.iter().filter(is_other).map(at).collect())
+    }
+
+    /// Returns records for the named cluster, and for those whose takeovers are undone with it.
+    fn records_to_take_back(&self) -> Vec<UnwrittenTakeover> {
+        let (state, named) = (&self.view.backup, &self.request.take_over);
+        let mut records = self.records_for_successor(named, "");
+        if let Some(target) = state.target.as_ref().or(state.former_targets.last()).filter(|_| records.is_empty()) {
+            let record = Some(self.admin.backup.new_takeover(named, ""));
+            records.push(UnwrittenTakeover { uri: target.uri.clone(), record, is_watched: false });
+        }
+        let others =
+            BTreeSet::from_iter(self.undone().into_iter().map(|it| &it.successor_id).filter(|id| *id != named));
+        records.extend(others.into_iter().flat_map(|id| self.records_for_successor(id, "")));
+        records
+    }
+
+    /// Returns a record for each store in which that cluster is known as a successor.
+    fn records_for_successor(&self, id: &str, point_id: &str) -> Vec<UnwrittenTakeover> {
+        let record = Some(self.admin.backup.new_takeover(id, point_id));
+        let concerns = |it: &&ListedTakeover| it.name.successor_id == id || it.replaced_id == id;
+        let uris = BTreeSet::from_iter(self.lineage.records.iter().filter(concerns).map(|it| it.uri.clone()));
+        uris.into_iter().map(|uri| UnwrittenTakeover { uri, record: record.clone(), is_watched: true }).collect()
+    }
+
+    /// Stores a record. If that fails, it leaves the record to the nodes, and returns a note.
+    async fn store(&self, takeover: &UnwrittenTakeover) -> Result<Option<String>> {
+        if self.is_repeated(takeover) {
+            return Ok(None);
+        }
+        let (uri, replaced) = (&takeover.uri, replaced_id(takeover));
+        let earlier =
+            self.view.backup.unwritten_takeovers.iter().find(|it| it.uri == *uri && replaced_id(it) == replaced);
+        let takeover = earlier.unwrap_or(takeover);
+        self.change(change::Kind::AddTakeover(takeover.clone())).await?;
+        match self.admin.backup.write_takeover(takeover).await {
+            // This cluster has run without the record, so the nodes must still report any other that has.
+            Ok(()) if earlier.is_some() && !self.view.is_held() => Ok(None),
+            Ok(()) => self.change(change::Kind::RemoveTakeover(takeover.clone())).await.map(|()| None),
+            Err(rejection) => Ok(Some(format!(
+                "the takeover is not recorded in {uri} yet: {}. The nodes keep trying. Until they succeed, make sure \
+                 that cluster {replaced} does not run",
+                rejection.message
+            ))),
+        }
+    }
+
+    /// Returns whether a command that has resumed this cluster has stored such a record.
+    fn is_repeated(&self, takeover: &UnwrittenTakeover) -> bool {
+        let own = self.lineage.written_by(&self.view.cluster.cluster_id);
+        !self.view.is_held() && own.iter().any(|it| it.uri == takeover.uri && it.replaced_id == replaced_id(takeover))
+    }
+
+    /// Fails if there is a further successor. If this cluster runs already, it returns a note instead.
+    async fn list_again(&self, intent: Intent<'_>) -> Result<Option<String>> {
+        let (lineage, named) = (self.admin.backup.lineage().await, &self.request.take_over);
+        let Err(rejection) = refuse_rivals(self.view, &lineage, named) else { return Ok(None) };
+        match intent {
+            _ if !self.view.is_held() => Ok(Some(rejection.message)),
+            Intent::TakeOver(restore) if restore.source_cluster_id == *named && restore.resumed.is_none() => {
+                // The two were resumed at the same time. This one stays held, so it is no successor.
+                let mut own = lineage.written_by(&self.view.cluster.cluster_id);
+                own.retain(|record| record.replaced_id == *named);
+                self.admin.backup.delete_takeovers(own).await;
+                Err(rejection)
+            }
+            Intent::TakeOver(_) | Intent::TakeBack | Intent::None | Intent::Decline => {
+                Err(self.unfinished(&rejection.message))
+            }
+        }
+    }
+
+    /// Undoes takeovers of this cluster. An operator's hold takes their place, whose end begins a grace period.
+    async fn undo(&self) -> Result<()> {
+        let (Self { admin, lineage, .. }, undone) = (self, self.undone());
+        admin.meta.call(meta_call::Kind::Hold(Hold::default()), self.deadline).await?;
+        for takeover in &undone {
+            self.change(change::Kind::UndoTakeover(takeover.id.clone())).await?;
+        }
+        // The store may forbid deletions, but the metadata already overrules the records.
+        let listed =
+            Vec::from_iter(lineage.records.iter().filter(|it| undone.iter().any(|undone| undone.id == it.name.id)));
+        admin.backup.delete_takeovers(listed).await;
+        admin.meta.view().replaced_by().map_or(Ok(()), |Takeover { successor_id, .. }| {
+            Err(self.unfinished(&format!("cluster {successor_id} has taken over too; repeat the command with that id")))
+        })
+    }
+
+    /// Returns the takeovers of this cluster whose successors the request names, or finds replaced.
+    fn undone(&self) -> Vec<&Takeover> {
+        let is_stopped = |id: &String| *id == self.request.take_over || self.lineage.is_replaced(id);
+        let in_force = self.view.takeovers.iter().filter(|it| !self.view.backup.undone_takeovers.contains(&it.id));
+        in_force.filter(|takeover| is_stopped(&takeover.successor_id)).collect()
+    }
+
+    fn unfinished(&self, reason: &str) -> Rejection {
+        let named = &self.request.take_over;
+        reply::failed_precondition(format!("cluster {named} is being stopped, but this one is still held: {reason}"))
+    }
+
+    async fn change(&self, change: change::Kind) -> Result<()> {
+        self.admin.meta.call(backup::call(change), self.deadline).await.map(drop)
+    }
+}
+
+/// Returns the other successors that may run these workflows, except those that an earlier command has named.
+fn rivals<'a>(view: &MetaView, lineage: &'a Lineage) -> BTreeSet<&'a str> {
+    // The source may have been a successor itself. The first resume has its own checks of that one.
+    let source = view.cluster.restore.iter().filter(|it| it.resumed.is_none()).map(|it| it.source_cluster_id.as_str());
+    let named = view.backup.unwritten_takeovers.iter().map(replaced_id);
+    let known = Vec::from_iter(source.chain(named).chain([view.cluster.cluster_id.as_str()]));
+    lineage.current().into_iter().filter(|id| !known.contains(id)).collect()
+}
+
+fn replaced_id(takeover: &UnwrittenTakeover) -> &str {
+    takeover.record.as_ref().map_or("", |record| &record.cluster_id)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::successors::tests::successors;
+    use bristlecone_backup::TakeoverRef;
+
     use super::*;
 
     fn outcome(view: &MetaView, take_over: &str, force: bool) -> String {
         outcome_after("", view, take_over, force)
     }
 
+    /// In "ab bc", cluster b has replaced a, and then c has replaced b.
+    fn lineage(takeovers: &str) -> Lineage {
+        let records = takeovers.split_whitespace().enumerate().map(|(number, pair)| ListedTakeover {
+            replaced_id: pair[..1].into(),
+            name: TakeoverRef { id: number.to_string(), successor_id: pair[1..].into() },
+            uri: String::new(),
+        });
+        Lineage { records: records.collect(), ..Lineage::default() }
+    }
+
+    /// Cluster z, which was restored from a.
+    fn restored() -> MetaView {
+        let mut view = MetaView::default();
+        view.cluster.cluster_id = "z".into();
+        view.cluster.restore = Some(Restore { source_cluster_id: "a".into(), ..Restore::default() });
+        view
+    }
+
     fn outcome_after(takeovers: &str, view: &MetaView, take_over: &str, force: bool) -> String {
         let request = ResumeClusterRequest { take_over: take_over.into(), force, ..ResumeClusterRequest::default() };
-        intent(view, &request, &successors(takeovers))
+        intent(view, &request, &lineage(takeovers))
             .map_or_else(|rejection| rejection.message, |intent| format!("{intent:?}"))
     }
 
@@ -241,18 +342,27 @@ mod tests {
             assert!(outcome(&view, named, force).contains("--take-over b --force"));
         }
         assert!(outcome(&view, "b", true).starts_with("TakeBack"));
+        assert!(outcome_after("ab bc", &view, "b", true).contains("--take-over c --force"));
+        assert_eq!(outcome_after("ab bc", &view, "c", true), "TakeBack");
     }
 
     #[test]
     fn a_second_successor_must_name_the_one_that_runs() {
-        let mut view = MetaView::default();
-        view.cluster.restore = Some(Restore { source_cluster_id: "a".into(), ..Restore::default() });
+        let view = restored();
         for named in ["a", "b"] {
             assert!(outcome_after("ab bc", &view, named, true).contains("--take-over c --force"));
         }
         assert!(outcome_after("ab bc", &view, "c", false).contains("pass --force"));
         for takeovers in ["ab bc", "ab ac", "ab bc cz"] {
             assert!(outcome_after(takeovers, &view, "c", true).starts_with("TakeOver"), "{takeovers}");
+        }
+    }
+
+    #[test]
+    fn a_rival_is_another_successor_whose_takeover_still_holds() {
+        let cases = [("", ""), ("az", ""), ("ab az", "b"), ("ab bc", "c"), ("bc ab", "c"), ("ab bz", "")];
+        for (takeovers, expected) in cases.into_iter().chain([("ab ba", ""), ("ab bc cb", "b"), ("ab ba ab", "b")]) {
+            assert_eq!(String::from_iter(rivals(&restored(), &lineage(takeovers))), expected, "{takeovers}");
         }
     }
 }
