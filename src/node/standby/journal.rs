@@ -210,6 +210,15 @@ mod tests {
     }
 
     #[test]
+    fn a_loaded_base_survives_a_power_loss() {
+        let (_, disk, store) = open();
+        let loaded = StandbyProgress { point: Some(NamedPoint::default()), ..StandbyProgress::default() };
+        write_progress(&*store, &loaded).unwrap();
+        disk.crash();
+        assert_eq!(read_progress(&store.crash()).unwrap(), loaded);
+    }
+
+    #[test]
     fn a_step_that_cannot_be_finished_leaves_no_point() {
         for damage in 0..3 {
             let (journal, disk, _) = open();
