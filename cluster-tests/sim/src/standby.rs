@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bristlecone_node::{Role, StandbyOf};
-use bristlecone_proto::admin::{PromoteStandbyRequest, ResumeClusterRequest};
+use bristlecone_proto::admin::{PromoteStandbyRequest, ResumeClusterRequest, ResumeClusterResponse};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -81,11 +81,14 @@ impl Site {
         Ok(())
     }
 
-    /// Resumes the promoted cluster, and returns whether its takeover is recorded.
-    pub async fn take_over(&self, force: bool) -> anyhow::Result<bool> {
+    /// Resumes the promoted cluster in place of its source.
+    pub async fn take_over(&self, force: bool) -> anyhow::Result<ResumeClusterResponse> {
         let node = self.nodes.iter().find(|node| node.is_ready()).context("no node is ready")?;
         let request = ResumeClusterRequest { take_over: self.source_id.clone(), force, ..Default::default() };
-        Ok(admin(&self.world, node).resume_cluster(request).await?.into_inner().is_takeover_recorded)
+        let mut request = tonic::Request::new(request);
+        // As in the CLI.
+        request.set_timeout(Duration::from_secs(120));
+        Ok(admin(&self.world, node).resume_cluster(request).await?.into_inner())
     }
 }
 

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_engine::metadata::backup::{TAKEOVERS_MAX, takeover_targets};
+use bristlecone_engine::routing::errors::unavailable;
 use futures::future::{BoxFuture, join_all};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use super::BackupAgent;
 use super::takeover::in_time;
@@ -17,13 +18,14 @@ use crate::TakeoverRef;
 
 /// Leaves time for the other stores after one has timed out.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
+const CLUSTERS_MAX: usize = 2 * TAKEOVERS_MAX;
 
 /// The takeovers that concern this cluster's workflows.
 #[derive(Debug, Default)]
 pub struct Lineage {
     /// The records, in no order. A takeover has one in each place that the replaced cluster watches.
     pub records: Vec<ListedTakeover>,
-    /// Why stores cannot be listed, by URI.
+    /// Why the search of a store is incomplete, by URI.
     pub failures: BTreeMap<String, String>,
 }
 
@@ -42,7 +44,7 @@ impl BackupAgent {
     /// Lists the records in all places that this cluster or its source watches. It takes at most 15 s.
     pub fn lineage(&self) -> BoxFuture<'_, Lineage> {
         Box::pin(async move {
-            let (view, mut lineage) = (self.ctx.meta.view(), Lineage::default());
+            let view = self.ctx.meta.view();
             let restore = view.cluster.restore.as_ref().filter(|restore| !restore.is_clone);
             let mut uris = BTreeSet::from_iter(takeover_targets(&view.backup).map(|target| &target.uri));
             uris.extend(view.backup.source_uris.iter().chain(restore.map(|restore| &restore.source_backup_uri)));
@@ -50,8 +52,7 @@ impl BackupAgent {
             let mut ids = BTreeSet::from([view.cluster.cluster_id.clone()]);
             ids.extend(restore.map(|restore| restore.source_cluster_id.clone()));
             ids.extend(view.takeovers.iter().map(|takeover| takeover.successor_id.clone()));
-            drop(timeout(SEARCH_TIMEOUT, self.search(&uris, ids, &mut lineage)).await);
-            lineage
+            self.search(uris, ids).await
         })
     }
 
@@ -63,46 +64,74 @@ impl BackupAgent {
         Box::pin(async move { drop(deletions.await) })
     }
 
-    async fn search(&self, uris: &BTreeSet<&String>, mut ids: BTreeSet<String>, lineage: &mut Lineage) {
-        let mut listed = BTreeSet::new();
-        while let Some(id) = ids.pop_first().filter(|_| listed.len() < 2 * TAKEOVERS_MAX) {
-            listed.insert(id.clone());
-            let working = Vec::from_iter(uris.iter().copied().filter(|uri| !lineage.failures.contains_key(*uri)));
-            let lists = Vec::from_iter(working.iter().map(|uri| self.list_takeovers(&id, uri)));
-            for (uri, names) in working.iter().copied().zip(join_all(lists).await) {
-                lineage.failures.extend(names.as_ref().err().map(|failure| (uri.clone(), failure.message.clone())));
-                for name in names.unwrap_or_default() {
-                    ids.extend(Some(name.successor_id.clone()).filter(|id| !listed.contains(id)));
-                    lineage.records.push(ListedTakeover { replaced_id: id.clone(), name, uri: uri.clone() });
+    /// Lists all clusters of a generation at once, so that a slow store still shows the direct successors.
+    async fn search(&self, mut uris: BTreeSet<&String>, mut ids: BTreeSet<String>) -> Lineage {
+        let (mut lineage, mut listed) = (Lineage::default(), BTreeSet::new());
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        while !ids.is_empty() {
+            if listed.len() + ids.len() > CLUSTERS_MAX {
+                let reason = format!("the takeover records name more than {CLUSTERS_MAX} clusters");
+                lineage.failures.extend(uris.into_iter().map(|uri| (uri.clone(), reason.clone())));
+                break;
+            }
+            let places = Vec::from_iter(ids.iter().flat_map(|id| uris.iter().map(move |uri| (id, *uri))));
+            let lists = Vec::from_iter(places.iter().map(|(id, uri)| self.list_takeovers(id, uri, deadline)));
+            for ((id, uri), names) in places.into_iter().zip(join_all(lists).await) {
+                match names {
+                    Ok(names) => lineage.add(id, uri, names),
+                    Err(failure) => drop(lineage.failures.insert(uri.clone(), failure.message)),
                 }
             }
+            uris.retain(|uri| !lineage.failures.contains_key(*uri));
+            listed.append(&mut ids);
+            ids.extend(lineage.successors().into_iter().filter(|id| !listed.contains(*id)).map(str::to_owned));
         }
+        lineage
     }
 
-    async fn list_takeovers(&self, cluster_id: &str, uri: &str) -> super::Result<Vec<TakeoverRef>> {
-        in_time(self.repository_of(cluster_id, uri)?.takeovers()).await
+    async fn list_takeovers(&self, cluster_id: &str, uri: &str, deadline: Instant) -> super::Result<Vec<TakeoverRef>> {
+        let names = timeout_at(deadline, in_time(self.repository_of(cluster_id, uri)?.takeovers())).await;
+        names.map_err(|_| unavailable("the search for takeover records timed out"))?
     }
 }
 
 impl Lineage {
+    /// Adds the records that the store at `uri` has for one cluster.
+    pub fn add(&mut self, replaced_id: &str, uri: &str, names: Vec<TakeoverRef>) {
+        let listed = |name| ListedTakeover { replaced_id: replaced_id.to_owned(), name, uri: uri.to_owned() };
+        self.records.extend(names.into_iter().map(listed));
+    }
+
+    /// Returns a warning for each store that may have further records.
+    pub fn warnings(&self) -> Vec<String> {
+        self.failures
+            .iter()
+            .map(|(uri, reason)| format!("cannot rule out another successor in {uri}: {reason}"))
+            .collect()
+    }
+
     /// Returns the records that a cluster has written.
     pub fn written_by(&self, id: &str) -> Vec<&ListedTakeover> {
         self.records.iter().filter(|record| record.name.successor_id == id).collect()
     }
 
-    /// Returns the ids of the successors that have not been replaced in turn. There should be at most one.
-    pub fn current(&self) -> BTreeSet<&str> {
-        let mut ids = BTreeSet::from_iter(self.records.iter().map(|record| record.name.successor_id.as_str()));
-        ids.retain(|id| !self.is_replaced(id));
-        ids
+    /// Returns the ids of the clusters that have written records.
+    pub fn successors(&self) -> BTreeSet<&str> {
+        self.records.iter().map(|record| record.name.successor_id.as_str()).collect()
     }
 
-    /// Returns whether a record stops this cluster.
-    pub fn is_replaced(&self, id: &str) -> bool {
+    /// Returns the ids of the successors that have not been replaced in turn. There should be at most one.
+    pub fn current(&self) -> BTreeSet<&str> {
+        self.successors().into_iter().filter(|id| self.replaced_by(id).is_none()).collect()
+    }
+
+    /// Returns the id of the successor in the newest record that stops this cluster.
+    pub fn replaced_by(&self, id: &str) -> Option<&str> {
         // A store that forbids deletions keeps the records that were undone. Their ids begin with their time.
         let own = self.written_by(id);
         let is_undone =
             |it: &TakeoverRef| own.iter().any(|own| own.replaced_id == it.successor_id && own.name.id > it.id);
-        self.records.iter().any(|record| record.replaced_id == id && !is_undone(&record.name))
+        let in_force = self.records.iter().filter(|record| record.replaced_id == id && !is_undone(&record.name));
+        in_force.max_by_key(|record| &record.name.id).map(|record| record.name.successor_id.as_str())
     }
 }

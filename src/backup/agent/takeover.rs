@@ -152,6 +152,10 @@ impl BackupAgent {
             sleep(self.takeover_interval()).await;
             let mut failures = BTreeMap::new();
             for takeover in self.ctx.meta.view().backup.unwritten_takeovers.clone() {
+                // This cluster may have been replaced meanwhile.
+                if self.ctx.meta.view().is_held() {
+                    break;
+                }
                 let failure = self.finish_takeover(&takeover).await.err();
                 failures.extend(failure.map(|failure| (place_of(&takeover), failure.message)));
             }

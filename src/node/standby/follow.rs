@@ -9,6 +9,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_backup::agent::Lineage;
 use bristlecone_backup::{
     CLOCK_DIFFERENCE_MAX, Error, GroupPlan, PointRef, PointSelector, Repository, RestorePlan, Rows,
 };
@@ -105,7 +106,7 @@ impl Follower<'_> {
         }
         let repository = self.open_source().await?;
         if self.takeovers_listed.is_none_or(|listed| listed.elapsed() >= TAKEOVER_INTERVAL) {
-            let successor = repository.takeovers().await?.pop().map(|name| name.successor_id);
+            let successor = self.successor_of(repository.cluster_id()).await?;
             standby.update(|state| state.report.successor_id = successor.unwrap_or_default());
             self.takeovers_listed = Some(Instant::now());
         }
@@ -177,14 +178,12 @@ impl Follower<'_> {
         if let Some(id) = &self.standby.source.cluster_id {
             return Ok(id.clone());
         }
-        let (stored, mut current) = (Repository::clusters(root).await?, Vec::new());
-        for id in &stored {
-            // A successor counts even before it has stored its first base.
-            match self.repository(root, id).takeovers().await?.pop() {
-                None => current.push(id.clone()),
-                Some(takeover) => current.extend(Some(takeover.successor_id).filter(|id| !stored.contains(id))),
-            }
-        }
+        let stored = Repository::clusters(root).await?;
+        let lineage = self.lineage(root, &stored).await?;
+        // A successor counts even before it has stored its first base.
+        let mut current =
+            Vec::from_iter(stored.iter().cloned().chain(lineage.successors().into_iter().map(str::to_owned)));
+        current.retain(|id| lineage.replaced_by(id).is_none());
         current.sort();
         current.dedup();
         let uri = root.uri();
@@ -198,6 +197,24 @@ impl Follower<'_> {
                 if current.is_empty() { stored } else { current }.join(", ")
             ))),
         }
+    }
+
+    async fn successor_of(&self, id: &str) -> Result<Option<String>, Error> {
+        let root = self.standby.env.blobs.open(&self.standby.source.uri)?;
+        Ok(self.lineage(&root, &[id.to_owned()]).await?.replaced_by(id).map(str::to_owned))
+    }
+
+    /// Lists the records of these clusters, and those of their successors, which show whether a takeover was undone.
+    async fn lineage(&self, root: &Store, ids: &[String]) -> Result<Lineage, Error> {
+        let (mut lineage, uri) = (Lineage::default(), root.uri().to_string());
+        for id in ids {
+            lineage.add(id, &uri, self.repository(root, id).takeovers().await?);
+        }
+        let others = lineage.successors().into_iter().map(str::to_owned).filter(|id| !ids.contains(id));
+        for id in Vec::from_iter(others) {
+            lineage.add(&id, &uri, self.repository(root, &id).takeovers().await?);
+        }
+        Ok(lineage)
     }
 
     fn repository(&self, root: &Store, cluster_id: &str) -> Repository {

@@ -160,7 +160,7 @@ pub(super) async fn switchover(seed: u64) -> anyhow::Result<()> {
         Ok(admin(&cluster.world, &cluster.other(&[])?).hold_cluster(HoldClusterRequest { read_only: true }).await?)
     };
     futures::try_join!(site.promote(&site.nodes[1], true), hold)?;
-    ensure!(site.take_over(false).await?, "the takeover is not recorded");
+    ensure!(site.take_over(false).await?.is_takeover_recorded, "the takeover is not recorded");
     ensure!(backups::resume(&cluster.world).await.is_err(), "violated: takeover: both clusters were resumed");
     drop(workload);
     site.replace_primary().await;
@@ -187,7 +187,7 @@ pub(super) async fn returning_primary(seed: u64) -> anyhow::Result<()> {
     stop().await;
     site.promote(&site.nodes[0], false).await?;
     world.blobs.set_fault(Some(Fault::Fail));
-    ensure!(!site.take_over(true).await?, "the record cannot have been stored");
+    ensure!(!site.take_over(true).await?.is_takeover_recorded, "the record cannot have been stored");
     world.blobs.set_fault(None);
     until("the record", async || primary.repository.takeovers().await.is_ok_and(|all| all.len() == 1)).await?;
     for store in [Fault::Delay(Duration::from_secs(4)), Fault::Fail] {
@@ -209,7 +209,7 @@ pub(super) async fn running_primary(seed: u64) -> anyhow::Result<()> {
     }
     primary.cluster.world.nodes().iter().try_for_each(|node| freeze_metadata(node))?;
     ensure!(primary.runs_within(10).await, "violated: takeover: a promotion alone stopped the primary");
-    ensure!(site.take_over(true).await?, "the takeover is not recorded");
+    ensure!(site.take_over(true).await?.is_takeover_recorded, "the takeover is not recorded");
     ensure!(!primary.runs_within(10).await, "violated: takeover: both clusters run");
     Ok(())
 }
@@ -222,11 +222,45 @@ pub(super) async fn concurrent_takeovers(seed: u64) -> anyhow::Result<()> {
     try_join_all(sites.iter().map(|site| site.promote(&site.nodes[0], false))).await?;
     primary.cluster.world.blobs.set_fault(Some(Fault::Delay(Duration::from_millis(100))));
     let outcomes = join_all(sites.iter().map(|site| site.take_over(seed.is_multiple_of(2)))).await;
-    let is_refused = |error: &anyhow::Error| error.to_string().contains("has already taken over");
-    ensure!(outcomes.iter().any(|it| it.as_ref().is_err_and(is_refused)), "violated: takeover: {outcomes:?}");
+    ensure!(outcomes.iter().any(|it| it.as_ref().is_err_and(names_a_successor)), "violated: takeover: {outcomes:?}");
     let records = primary.repository.takeovers().await?;
     ensure!(records.len() == outcomes.iter().flatten().count(), "violated: takeover: a refusal left {records:?}");
     Ok(())
+}
+
+/// A standby is resumed after another, and the store is too slow for a complete search.
+pub(super) async fn slow_store(seed: u64) -> anyhow::Result<()> {
+    let primary = Primary::new(seed, 1).await?;
+    let (world, sites) = (&primary.cluster.world, [primary.standby(1).await?, primary.standby(1).await?]);
+    backups::destroy_cluster(world).await;
+    try_join_all(sites.iter().map(|site| site.promote(&site.nodes[0], false))).await?;
+    let recorded = async {
+        until("the record", async || primary.repository.takeovers().await.is_ok_and(|all| !all.is_empty())).await?;
+        Ok(Instant::now())
+    };
+    let (_, recorded) = tokio::try_join!(sites[0].take_over(false), recorded)?;
+    ensure!(
+        recorded.elapsed() > Duration::from_secs(5),
+        "violated: takeover: an idle primary had no time to find the record"
+    );
+
+    let delay_listings = |seconds| {
+        let delay = Fault::Delay(Duration::from_secs(seconds));
+        world.blobs.set_faults(move |call| {
+            (call.operation == Operation::List && call.name.contains("takeovers")).then_some(delay)
+        });
+    };
+    delay_listings(8);
+    let outcome = sites[1].take_over(true).await;
+    ensure!(outcome.as_ref().is_err_and(names_a_successor), "violated: takeover: {outcome:?}");
+    delay_listings(3_600);
+    let notes = sites[1].take_over(true).await?.notes;
+    ensure!(notes.iter().any(|it| it.contains("another successor")), "violated: takeover: no warning in {notes:?}");
+    Ok(())
+}
+
+fn names_a_successor(error: &anyhow::Error) -> bool {
+    error.to_string().contains("has already taken over")
 }
 
 impl Primary {

@@ -49,6 +49,7 @@ pub(crate) async fn resume_cluster(
     let needs_lineage = checks_source || view.replaced_by().is_some() || !request.take_over.is_empty();
     let lineage = if needs_lineage { admin.backup.lineage().await } else { Lineage::default() };
     let intent = takeover::intent(&view, &request, &lineage)?;
+    notes.extend(lineage.warnings());
     notes.extend(expired::check(admin, &view, &request, deadline).await?);
     match (view.hold().filter(|_| !request.force), &view.cluster.restore) {
         (Some(HoldKind::ReadOnly), _) => {

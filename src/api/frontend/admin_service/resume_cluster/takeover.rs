@@ -221,12 +221,14 @@ impl Resume<'_> {
         !self.view.is_held() && own.iter().any(|it| it.uri == takeover.uri && it.replaced_id == replaced_id(takeover))
     }
 
-    /// Fails if there is a further successor. If this cluster runs already, it returns a note instead.
-    async fn list_again(&self, intent: Intent<'_>) -> Result<Option<String>> {
-        let (lineage, named) = (self.admin.backup.lineage().await, &self.request.take_over);
-        let Err(rejection) = refuse_rivals(self.view, &lineage, named) else { return Ok(None) };
+    /// Fails if there is a further successor. If this cluster runs already, it returns a note instead. It also returns
+    /// one for each store that has begun to fail.
+    async fn list_again(&self, intent: Intent<'_>) -> Result<Vec<String>> {
+        let (mut lineage, named) = (self.admin.backup.lineage().await, &self.request.take_over);
+        lineage.failures.retain(|uri, _| !self.lineage.failures.contains_key(uri));
+        let Err(rejection) = refuse_rivals(self.view, &lineage, named) else { return Ok(lineage.warnings()) };
         match intent {
-            _ if !self.view.is_held() => Ok(Some(rejection.message)),
+            _ if !self.view.is_held() => Ok([lineage.warnings(), vec![rejection.message]].concat()),
             Intent::TakeOver(restore) if restore.source_cluster_id == *named && restore.resumed.is_none() => {
                 // The two were resumed at the same time. This one stays held, so it is no successor.
                 let mut own = lineage.written_by(&self.view.cluster.cluster_id);
@@ -258,7 +260,7 @@ impl Resume<'_> {
 
     /// Returns the takeovers of this cluster whose successors the request names, or finds replaced.
     fn undone(&self) -> Vec<&Takeover> {
-        let is_stopped = |id: &String| *id == self.request.take_over || self.lineage.is_replaced(id);
+        let is_stopped = |id: &String| *id == self.request.take_over || self.lineage.replaced_by(id).is_some();
         let in_force = self.view.takeovers.iter().filter(|it| !self.view.backup.undone_takeovers.contains(&it.id));
         in_force.filter(|takeover| is_stopped(&takeover.successor_id)).collect()
     }
