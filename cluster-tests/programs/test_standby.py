@@ -74,6 +74,11 @@ class Site(Cluster):
         with urllib.request.urlopen(f"http://{self.address(1, 'metrics')}{path}", timeout=TIMEOUT) as response:
             return response.read().decode()
 
+    def await_gauge(self, name, value):
+        # The help of a gauge can begin with a number too, so this compares whole lines.
+        line = f"{name} {value}"
+        eventually(lambda: line in self.get("/metrics").splitlines(), line, retry_on=OSError)
+
 
 class Sites(ExitStack):
     def __init__(self, bucket):
@@ -115,6 +120,8 @@ def test_a_secured_majority_is_promoted_without_the_bucket_and_the_others_join(s
     promoted = standby.promote()
     assert promoted["point"] == point
     assert standby.promote(variables=standby.variables(5))["cluster_id"] == promoted["cluster_id"]
+    advice = standby.cli("standby", "promote", "--yes", "--address", standby.address(5))
+    assert f"cluster resume --address {standby.address(5)} --take-over {primary.id}" in advice
     assert "--no-take-over" in standby.cli("cluster", "resume", succeeds=False)
     assert not standby.json("cluster", "resume", "--take-over", primary.id)["takeover_recorded"]
     shutil.rmtree(standby.data_dir(1))
@@ -138,7 +145,7 @@ def test_a_corrupt_log_leaves_the_last_good_point_until_there_is_a_new_base(site
     for point in sites.bucket.rglob("*_run.point"):
         point.unlink()
     early.await_problem("corrupt")
-    eventually(lambda: "standby_failing 1" in early.get("/metrics"), "the metric")
+    early.await_gauge("standby_failing", 1)
     assert early.get("/readyz/standby") == "standby"
     early.promote()
     assert early.ids() == ["first"]
@@ -159,16 +166,27 @@ def test_a_corrupt_log_leaves_the_last_good_point_until_there_is_a_new_base(site
     assert late.ids() == ["first", "second", "third"]
 
 
-def test_a_new_key_is_named_and_then_followed_without_a_new_load(sites, tmp_path):
+@pytest.fixture
+def encrypted(sites, tmp_path):
+    """A primary, its standby, and a function that restarts the primary with a new key."""
     keys, new = tmp_path / "keys", tmp_path / "new"
     standby = sites.standby(backup_key_file=keys)
     for file in keys, new:
         standby.cli("backup", "generate-key", file, variables={})
     primary = sites.primary(backup_key_file=keys)
     standby.follow()
-    primary.kill_all()
-    keys.write_text(new.read_text() + keys.read_text())
-    primary.start_all()
+
+    def rotate_key():
+        primary.kill_all()
+        keys.write_text(new.read_text() + keys.read_text())
+        primary.start_all()
+
+    return primary, standby, rotate_key
+
+
+def test_a_new_key_is_named_and_then_followed_without_a_new_load(encrypted):
+    primary, standby, rotate_key = encrypted
+    rotate_key()
     primary.write("second")
     standby.await_problem("--backup-key-file")
     standby.kill_all()
@@ -178,17 +196,10 @@ def test_a_new_key_is_named_and_then_followed_without_a_new_load(sites, tmp_path
     assert standby.log_file(1).read_text().count("is loading a base") == 1
 
 
-def test_a_former_destination_keeps_its_key_needed(sites, tmp_path):
-    keys, new = tmp_path / "keys", tmp_path / "new"
-    standby = sites.standby(backup_key_file=keys)
-    for file in keys, new:
-        standby.cli("backup", "generate-key", file, variables={})
-    primary = sites.primary(backup_key_file=keys)
-    standby.follow()
+def test_a_former_destination_keeps_its_key_needed(encrypted, tmp_path):
+    primary, standby, rotate_key = encrypted
     primary.cli("backup", "schedule", f"--to={(tmp_path / 'moved').as_uri()}", "--continuous")
-    primary.kill_all()
-    keys.write_text(new.read_text() + keys.read_text())
-    primary.start_all()
+    rotate_key()
     eventually(lambda: "is needed for takeover records" in primary.cli("backup", "status"), "the advice")
     standby.promote()
     standby.take_over(primary)
@@ -241,8 +252,13 @@ def test_an_undo_stops_the_end_of_a_chain_of_successors(sites):
         chain.append(standby)
     first, second, third = chain
     assert third.id in first.cli("cluster", "resume", "--take-over", second.id, "--force", succeeds=False)
+    [record] = sites.bucket.glob(f"{first.id}/takeovers/*")
+    content = record.read_bytes()
     first.take_over(third)
     first.take_over(third)
+    # A store that forbids deletions keeps the record that was undone.
+    record.parent.mkdir(exist_ok=True)
+    record.write_bytes(content)
     first.write("taken back")
     assert sites.standby().follow()["source_cluster_id"] == first.id
 
@@ -262,9 +278,9 @@ def test_two_successors_of_an_outage_are_reported_until_one_is_stopped(sites):
     eventually(lambda: first.cli("backup", "status"), "the first takeover to finish")
     second.restart(1)
     eventually(lambda: first.id in second.cli("backup", "status", succeeds=False), "the warning")
-    eventually(lambda: "takeovers_unwritten 1" in second.get("/metrics"), "the metric", retry_on=OSError)
+    second.await_gauge("takeovers_unwritten", 1)
     second.take_over(first)
-    eventually(lambda: "takeovers_unwritten 0" in second.get("/metrics"), "the alert to end")
+    second.await_gauge("takeovers_unwritten", 0)
 
 
 @pytest.mark.parametrize("place", ["former", "current"])
@@ -292,12 +308,12 @@ def test_a_takeover_at_either_place_of_moved_backups_is_seen_at_the_other(sites,
 
     (sites.bucket / primary.id / "takeovers").mkdir(exist_ok=True)
     (sites.bucket / primary.id / "takeovers/a_b.takeover").write_text("corrupt")
-    eventually(lambda: "takeover_check_failing 1" in primary.get("/metrics"), "the failure")
+    primary.await_gauge("takeover_check_failing", 1)
     assert "--forget" in primary.cli("backup", "status", succeeds=False)
     assert "not a former" in primary.cli("backup", "schedule", f"--forget={new}", succeeds=False)
     settings = primary.json("backup", "schedule", f"--forget={old}")
     assert (settings["destination"], settings["continuous"], settings["former_destinations"]) == (new, True, [])
-    eventually(lambda: "takeover_check_failing 0" in primary.get("/metrics"), "the failure to end")
+    primary.await_gauge("takeover_check_failing", 0)
     primary.write("third")
 
 
