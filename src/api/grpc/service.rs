@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::{Context, Poll};
 
 use bristlecone_base::memory::{Account, Charge, Exhausted, Priority, Tenant};
@@ -47,7 +47,9 @@ pub struct ApiService {
     /// The endpoints of the frontend, by request path.
     endpoints: Arc<HashMap<String, Endpoint>>,
     health: HealthReporter,
-    others: Routes,
+    health_service: Routes,
+    /// Built on first use, because that decodes all descriptors, and few clients ask for them.
+    reflection: Arc<OnceLock<Routes>>,
     uploads: Arc<Uploads>,
 }
 
@@ -57,10 +59,9 @@ impl ApiService {
         let endpoints = rpcs::all().map(|rpc| (rpc.method().path(), Endpoint::new(rpc)));
         let endpoints = Arc::new(endpoints.collect());
         let reporter = HealthReporter::new();
-        let others = Routes::new(HealthServer::new(HealthService::from_health_reporter(reporter.clone())));
-        let others = add_reflection(others, &served_descriptors(frontend.test_clock().is_some()));
+        let health_service = Routes::new(HealthServer::new(HealthService::from_health_reporter(reporter.clone())));
         let uploads = Arc::new(Uploads::new(frontend.memory().uploads.clone()));
-        Self { frontend, endpoints, health: reporter, others, uploads }
+        Self { frontend, endpoints, health: reporter, health_service, reflection: Arc::default(), uploads }
     }
 
     /// Returns the frontend that handles the API's calls.
@@ -165,15 +166,17 @@ impl ApiService {
         route: &Route,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, tonic::Status> {
-        let is_reflection = route.method.name == routes::REFLECTION.method.name;
         let is_stream = route.entrance == Entrance::GrpcStream;
         let client = request.extensions().get::<Client>().cloned();
         let sender = Sender::of(request.extensions().get::<Arc<Caller>>().map(Arc::as_ref));
         let (budget, connection) = (self.frontend.memory(), client.as_ref().map_or(Tenant::NONE, Client::tenant));
         let bytes_max = if sender == Sender::Guest { GUEST_REQUEST_BYTES_MAX } else { SMALL_REQUEST_BYTES_MAX };
         // Only reflection takes several messages. It needs a role, and accepts no compression.
-        let request =
-            if is_reflection { request } else { upload::receive_plain(&self.uploads, request, bytes_max).await? };
+        let request = if is_reflection(route) {
+            request
+        } else {
+            upload::receive_plain(&self.uploads, request, bytes_max).await?
+        };
         let running = client.filter(|_| !is_stream).map(|client| client.begin_call(sender));
         let account = if is_stream { &budget.requests } else { &budget.responses };
         let charge = charge_response(account, route, sender, connection, running.as_ref());
@@ -187,7 +190,12 @@ impl ApiService {
         if let Some(call) = TestCall::of(&self.frontend, route) {
             return call.serve(request).await;
         }
-        let Ok(response) = self.others.clone().oneshot(request).await;
+        let service = if is_reflection(route) {
+            self.reflection.get_or_init(|| reflection(&served_descriptors(self.frontend.test_clock().is_some())))
+        } else {
+            &self.health_service
+        };
+        let Ok(response) = service.clone().oneshot(request).await;
         response
     }
 
@@ -263,7 +271,12 @@ fn charge_response(
     account.try_charge(tenant, route.response.reserved_bytes(), priority)
 }
 
-fn add_reflection(routes: Routes, api_descriptors: &[u8]) -> Routes {
+/// Matches both versions of the service.
+fn is_reflection(route: &Route) -> bool {
+    route.method.name == routes::REFLECTION.method.name
+}
+
+fn reflection(api_descriptors: &[u8]) -> Routes {
     let builder = || {
         Builder::configure()
             .register_encoded_file_descriptor_set(api_descriptors)
@@ -272,8 +285,7 @@ fn add_reflection(routes: Routes, api_descriptors: &[u8]) -> Routes {
     };
     let valid = "the descriptors are generated at build time";
     let (v1, v1alpha) = (builder().build_v1().expect(valid), builder().build_v1alpha().expect(valid));
-    routes
-        .add_service(v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX))
+    Routes::new(v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX))
         .add_service(v1alpha.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX))
 }
 
