@@ -1,6 +1,6 @@
 //! Checks that the simulation's invariants hold, and that they detect the planted bugs.
 //!
-//! `BRISTLECONE_SIM_SEEDS` sets the number of seeds to run, starting at 1. `BRISTLECONE_SIM_BUG_SEEDS` sets how many to
+//! `BRISTLECONE_SIM_SEEDS` sets the number of seeds of the second tier. `BRISTLECONE_SIM_BUG_SEEDS` sets how many to
 //! try for each planted bug that no scenario detects.
 //!
 //! There is no list of regression seeds, because any change to the server changes what a seed does. A bug found by a
@@ -19,6 +19,8 @@ use bristlecone_tier::tier;
 use parking_lot::Mutex;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_sim");
+/// The seeds of the quick tier. The second tier continues after them.
+const QUICK_SEEDS: u64 = 2;
 
 fn cores() -> u64 {
     thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
@@ -43,18 +45,18 @@ fn seeds(variable: &str, usual: u64) -> u64 {
 
 #[tier(quick, background, slow)]
 fn invariants_hold_for_the_first_seeds() {
-    assert_invariants_hold(2);
+    assert_invariants_hold(1, QUICK_SEEDS);
 }
 
 #[tier(ci, background, slow)]
-fn invariants_hold_for_all_seeds() {
-    assert_invariants_hold(seeds("BRISTLECONE_SIM_SEEDS", 10));
+fn invariants_hold_for_further_seeds() {
+    assert_invariants_hold(QUICK_SEEDS + 1, seeds("BRISTLECONE_SIM_SEEDS", 8));
 }
 
-fn assert_invariants_hold(seeds: u64) {
+fn assert_invariants_hold(first: u64, seeds: u64) {
     // A short campaign would reach few of the scenarios.
     let runs_scenarios = seeds >= scenarios::ALL.len() as u64;
-    let summary = Campaign { runs_scenarios, ..campaign(1, seeds) }.run().expect("runs");
+    let summary = Campaign { runs_scenarios, ..campaign(first, seeds) }.run().expect("runs");
     println!("{}", summary.table());
     assert!(summary.passed(), "{}", summary.table());
 }
