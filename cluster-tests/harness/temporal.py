@@ -26,6 +26,10 @@ CACHE_SETTINGS = {
     "system.forceSearchAttributesCacheRefreshOnRead": True,
     "system.namespaceCacheRefreshInterval": "500ms",
 }
+# Temporal loses a task until its timeout if it goes straight to a waiting poll, and recording its start takes over a
+# second, as it may on a busy machine. These send every task through the backlog, where the limit is ten seconds. They
+# need a single partition, because they also keep polls from being forwarded.
+NO_SYNC_MATCH = {"matching.useNewMatcher": False, "matching.backlogNegligibleAge": "-1s"}
 # Updates are off by default before 1.25.
 OLDER_SETTINGS = {
     "frontend.enableUpdateWorkflowExecution": True,

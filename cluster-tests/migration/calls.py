@@ -48,6 +48,7 @@ class Calls:
 
     async def complete(self, queue, *commands, **fields):
         task = await self.poll(queue)
+        assert task.task_token, f"no workflow task arrived on {queue}"
         await self.respond(task, *commands, **fields)
         return task
 

@@ -4,9 +4,11 @@ import asyncio
 from contextlib import contextmanager, suppress
 
 from harness import Cluster, temporal
-from harness.temporal import CACHE_SETTINGS
+from harness.temporal import CACHE_SETTINGS, NO_SYNC_MATCH
 
-SETTINGS = CACHE_SETTINGS | {
+SETTINGS = {
+    **CACHE_SETTINGS,
+    **NO_SYNC_MATCH,
     "frontend.namespaceRPS.namespaceReplicationInducingAPIs": 1000,
     "frontend.namespaceRPS.visibility": 1000,
     "matching.numTaskqueueReadPartitions": 1,
@@ -23,6 +25,8 @@ DEFAULT_SETTINGS = {
     "frontend.namespaceRPS.visibility": 10,
     "matching.numTaskqueueReadPartitions": 4,
     "matching.numTaskqueueWritePartitions": 4,
+    "matching.useNewMatcher": True,
+    "matching.backlogNegligibleAge": "5s",
 }
 # The first minor release of Temporal that has each feature. Tests leave it out, or replace it, on earlier ones.
 FEATURES = {

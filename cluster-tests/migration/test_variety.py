@@ -539,7 +539,7 @@ def differences(old, new, path):
 
 
 async def run_all(functions, calls):
-    # Temporal loses a task if it takes more than a second to record its start, so it must not be overloaded.
+    # An overloaded Temporal loses tasks; see `NO_SYNC_MATCH`.
     turns = asyncio.Semaphore(3)
 
     async def run(function):

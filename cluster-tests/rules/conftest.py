@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from harness.temporal import CACHE_SETTINGS, temporal_server
+from harness.temporal import CACHE_SETTINGS, NO_SYNC_MATCH, temporal_server
 from server import FEATURES, Server
 
 TEMPORAL_SETTINGS = {
@@ -23,7 +23,7 @@ def server():
 
 @pytest.fixture(scope="session")
 def temporal():
-    settings = CACHE_SETTINGS | FEATURES | TEMPORAL_SETTINGS
+    settings = CACHE_SETTINGS | NO_SYNC_MATCH | FEATURES | TEMPORAL_SETTINGS
     with temporal_server(settings, is_persistent=True, accepts_imports=True) as temporal:
         yield temporal
 
