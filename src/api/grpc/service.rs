@@ -2,14 +2,14 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 
 use bristlecone_base::memory::{Account, Charge, Exhausted, Priority, Tenant};
 use bristlecone_base::tls::{Listener, Port};
 use bristlecone_migrate::temporal;
 use bristlecone_proto::OWN_DESCRIPTORS;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt, StreamExt};
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use tokio::sync::watch;
@@ -49,7 +49,7 @@ pub struct ApiService {
     health: HealthReporter,
     health_service: Routes,
     /// Built on first use, because that decodes all descriptors, and few clients ask for them.
-    reflection: Arc<OnceLock<Routes>>,
+    reflection: Shared<BoxFuture<'static, Routes>>,
     uploads: Arc<Uploads>,
 }
 
@@ -61,7 +61,10 @@ impl ApiService {
         let reporter = HealthReporter::new();
         let health_service = Routes::new(HealthServer::new(HealthService::from_health_reporter(reporter.clone())));
         let uploads = Arc::new(Uploads::new(frontend.memory().uploads.clone()));
-        Self { frontend, endpoints, health: reporter, health_service, reflection: Arc::default(), uploads }
+        let (tasks, has_test_service) = (frontend.tasks().clone(), frontend.test_clock().is_some());
+        let build = move || reflection(&served_descriptors(has_test_service));
+        let reflection = async move { tasks.blocking(build).await }.boxed().shared();
+        Self { frontend, endpoints, health: reporter, health_service, reflection, uploads }
     }
 
     /// Returns the frontend that handles the API's calls.
@@ -190,12 +193,8 @@ impl ApiService {
         if let Some(call) = TestCall::of(&self.frontend, route) {
             return call.serve(request).await;
         }
-        let service = if is_reflection(route) {
-            self.reflection.get_or_init(|| reflection(&served_descriptors(self.frontend.test_clock().is_some())))
-        } else {
-            &self.health_service
-        };
-        let Ok(response) = service.clone().oneshot(request).await;
+        let service = if is_reflection(route) { self.reflection.clone().await } else { self.health_service.clone() };
+        let Ok(response) = service.oneshot(request).await;
         response
     }
 
