@@ -12,13 +12,16 @@ use bristlecone_engine::routing::errors::unavailable;
 use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, timeout_at};
 
-use super::BackupAgent;
 use super::takeover::in_time;
-use crate::TakeoverRef;
+use super::{BackupAgent, Result};
+use crate::{Repository, TakeoverRef};
 
 /// Leaves time for the other stores after one has timed out.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 const CLUSTERS_MAX: usize = 2 * TAKEOVERS_MAX;
+
+/// Opens the backups of a cluster, given its id and a URI.
+type Open<'a> = &'a (dyn Fn(&str, &str) -> Result<Repository> + Sync);
 
 /// The takeovers that concern this cluster's workflows.
 #[derive(Debug, Default)]
@@ -52,7 +55,7 @@ impl BackupAgent {
             let mut ids = BTreeSet::from([view.cluster.cluster_id.clone()]);
             ids.extend(restore.map(|restore| restore.source_cluster_id.clone()));
             ids.extend(view.takeovers.iter().map(|takeover| takeover.successor_id.clone()));
-            self.search(uris, ids).await
+            Lineage::search(uris, ids, &|id, uri| self.repository_of(id, uri)).await
         })
     }
 
@@ -63,19 +66,23 @@ impl BackupAgent {
         }));
         Box::pin(async move { drop(deletions.await) })
     }
+}
 
-    /// Lists all clusters of a generation at once, so that a slow store still shows the direct successors.
-    async fn search(&self, mut uris: BTreeSet<&String>, mut ids: BTreeSet<String>) -> Lineage {
-        let (mut lineage, mut listed) = (Lineage::default(), BTreeSet::new());
+impl Lineage {
+    /// Lists the records of these clusters and of all their successors, in each store. It takes at most 15 s.
+    ///
+    /// All clusters of a generation are listed at once, so that a slow store still shows the direct successors.
+    pub async fn search(mut uris: BTreeSet<&String>, mut ids: BTreeSet<String>, open: Open<'_>) -> Self {
+        let (mut lineage, mut listed) = (Self::default(), BTreeSet::new());
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         while !ids.is_empty() {
             if listed.len() + ids.len() > CLUSTERS_MAX {
-                let reason = format!("the takeover records name more than {CLUSTERS_MAX} clusters");
+                let reason = format!("the search for takeover records is limited to {CLUSTERS_MAX} clusters");
                 lineage.failures.extend(uris.into_iter().map(|uri| (uri.clone(), reason.clone())));
                 break;
             }
             let places = Vec::from_iter(ids.iter().flat_map(|id| uris.iter().map(move |uri| (id, *uri))));
-            let lists = Vec::from_iter(places.iter().map(|(id, uri)| self.list_takeovers(id, uri, deadline)));
+            let lists = Vec::from_iter(places.iter().map(|(id, uri)| list_takeovers(open, id, uri, deadline)));
             for ((id, uri), names) in places.into_iter().zip(join_all(lists).await) {
                 match names {
                     Ok(names) => lineage.add(id, uri, names),
@@ -89,15 +96,8 @@ impl BackupAgent {
         lineage
     }
 
-    async fn list_takeovers(&self, cluster_id: &str, uri: &str, deadline: Instant) -> super::Result<Vec<TakeoverRef>> {
-        let names = timeout_at(deadline, in_time(self.repository_of(cluster_id, uri)?.takeovers())).await;
-        names.map_err(|_| unavailable("the search for takeover records timed out"))?
-    }
-}
-
-impl Lineage {
     /// Adds the records that the store at `uri` has for one cluster.
-    pub fn add(&mut self, replaced_id: &str, uri: &str, names: Vec<TakeoverRef>) {
+    fn add(&mut self, replaced_id: &str, uri: &str, names: Vec<TakeoverRef>) {
         let listed = |name| ListedTakeover { replaced_id: replaced_id.to_owned(), name, uri: uri.to_owned() };
         self.records.extend(names.into_iter().map(listed));
     }
@@ -134,4 +134,9 @@ impl Lineage {
         let in_force = self.records.iter().filter(|record| record.replaced_id == id && !is_undone(&record.name));
         in_force.max_by_key(|record| &record.name.id).map(|record| record.name.successor_id.as_str())
     }
+}
+
+async fn list_takeovers(open: Open<'_>, cluster_id: &str, uri: &str, deadline: Instant) -> Result<Vec<TakeoverRef>> {
+    let names = timeout_at(deadline, in_time(open(cluster_id, uri)?.takeovers())).await;
+    names.map_err(|_| unavailable("the search for takeover records timed out"))?
 }

@@ -2,6 +2,7 @@
 
 mod faults;
 mod format;
+mod lineage;
 mod points;
 mod prune;
 mod replay;

@@ -45,6 +45,8 @@ struct Follower<'a> {
     /// The rounds since the last step in which the store worked, but no later point could be reached.
     stuck_rounds: u32,
     takeovers_listed: Option<Instant>,
+    /// Whether that listing failed.
+    is_search_failing: bool,
 }
 
 /// The outcome of a round that did not fail.
@@ -57,7 +59,8 @@ enum Round {
 
 /// Follows the backup, and returns the error with which the node must stop or restart.
 pub(super) async fn run(standby: &Standby) -> anyhow::Error {
-    let mut follower = Follower { standby, loads: Loads::new(standby), stuck_rounds: 0, takeovers_listed: None };
+    let loads = Loads::new(standby);
+    let mut follower = Follower { standby, loads, stuck_rounds: 0, takeovers_listed: None, is_search_failing: false };
     let mut failures = 0_u32;
     loop {
         let (began, outcome) = (Instant::now(), follower.round().await);
@@ -104,10 +107,10 @@ impl Follower<'_> {
         if standby.read(|state| state.stored.committed.is_some()) {
             return Ok(Round::Settled);
         }
-        let repository = self.open_source().await?;
+        let root = standby.env.blobs.open(&standby.source.uri).map_err(Error::from)?;
+        let repository = self.open_source(&root).await?;
         if self.takeovers_listed.is_none_or(|listed| listed.elapsed() >= TAKEOVER_INTERVAL) {
-            let successor = self.successor_of(repository.cluster_id()).await?;
-            standby.update(|state| state.report.successor_id = successor.unwrap_or_default());
+            self.report_successor(&root, repository.cluster_id()).await;
             self.takeovers_listed = Some(Instant::now());
         }
         let Some(current) = standby.read(|state| state.report.point.clone()) else {
@@ -146,12 +149,10 @@ impl Follower<'_> {
     }
 
     /// Opens the backups of the cluster that is followed. The first call chooses that cluster for good.
-    async fn open_source(&self) -> anyhow::Result<Repository> {
-        let Standby { source, env, .. } = self.standby;
-        let root = env.blobs.open(&source.uri).map_err(Error::from)?;
+    async fn open_source(&self, root: &Store) -> anyhow::Result<Repository> {
         let followed = self.standby.read(|state| state.stored.source_cluster_id.clone());
         if followed.is_empty() {
-            let repository = self.repository(&root, &self.choose_source(&root).await?);
+            let repository = self.repository(root, &self.choose_source(root).await?);
             // A mistaken flag can still be corrected until a point has been read.
             let point = repository.read_point(&self.newest_until(&repository, self.horizon()).await?).await?;
             if point.cluster.is_some_and(|cluster| cluster.is_clone) {
@@ -164,8 +165,8 @@ impl Follower<'_> {
             self.standby.save(StandbyState { source_cluster_id: point.cluster_id, ..stored }).await?;
             return Ok(repository);
         }
-        match source.cluster_id.as_ref().filter(|wanted| **wanted != followed) {
-            None => Ok(self.repository(&root, &followed)),
+        match self.standby.source.cluster_id.as_ref().filter(|wanted| **wanted != followed) {
+            None => Ok(self.repository(root, &followed)),
             Some(wanted) => Err(Error::NoMatch(format!(
                 "this data directory follows cluster {followed}, and not {wanted}; correct --standby-cluster-id, or \
                  start with an empty directory"
@@ -179,14 +180,18 @@ impl Follower<'_> {
             return Ok(id.clone());
         }
         let stored = Repository::clusters(root).await?;
-        let lineage = self.lineage(root, &stored).await?;
+        let (lineage, uri) = (self.lineage(root, &stored).await, root.uri());
+        if let Some(reason) = lineage.failures.values().next() {
+            return Err(Error::NoMatch(format!(
+                "cannot tell which cluster in {uri} is the primary: {reason}. If this lasts, pass --standby-cluster-id"
+            )));
+        }
         // A successor counts even before it has stored its first base.
         let mut current =
             Vec::from_iter(stored.iter().cloned().chain(lineage.successors().into_iter().map(str::to_owned)));
         current.retain(|id| lineage.replaced_by(id).is_none());
         current.sort();
         current.dedup();
-        let uri = root.uri();
         match current.as_slice() {
             [only] => Ok(only.clone()),
             _ if stored.is_empty() => Err(Error::NoMatch(format!(
@@ -199,22 +204,22 @@ impl Follower<'_> {
         }
     }
 
-    async fn successor_of(&self, id: &str) -> Result<Option<String>, Error> {
-        let root = self.standby.env.blobs.open(&self.standby.source.uri)?;
-        Ok(self.lineage(&root, &[id.to_owned()]).await?.replaced_by(id).map(str::to_owned))
+    /// Only the status needs this, so a failure must not keep the node from following. A resume searches for itself.
+    async fn report_successor(&mut self, root: &Store, id: &str) {
+        let lineage = self.lineage(root, &[id.to_owned()]).await;
+        let (successor, failure) = (lineage.replaced_by(id), lineage.failures.values().next());
+        if let Some(reason) = failure.filter(|_| !self.is_search_failing) {
+            tracing::warn!(reason, "cannot check whether the primary has been replaced; will retry");
+        }
+        self.is_search_failing = failure.is_some();
+        if successor.is_some() || failure.is_none() {
+            self.standby.update(|state| state.report.successor_id = successor.unwrap_or_default().into());
+        }
     }
 
-    /// Lists the records of these clusters, and those of their successors, which show whether a takeover was undone.
-    async fn lineage(&self, root: &Store, ids: &[String]) -> Result<Lineage, Error> {
-        let (mut lineage, uri) = (Lineage::default(), root.uri().to_string());
-        for id in ids {
-            lineage.add(id, &uri, self.repository(root, id).takeovers().await?);
-        }
-        let others = lineage.successors().into_iter().map(str::to_owned).filter(|id| !ids.contains(id));
-        for id in Vec::from_iter(others) {
-            lineage.add(&id, &uri, self.repository(root, &id).takeovers().await?);
-        }
-        Ok(lineage)
+    async fn lineage(&self, root: &Store, ids: &[String]) -> Lineage {
+        let (uri, ids) = (root.uri().to_string(), ids.iter().cloned().collect());
+        Lineage::search([&uri].into(), ids, &|id, _| Ok(self.repository(root, id))).await
     }
 
     fn repository(&self, root: &Store, cluster_id: &str) -> Repository {

@@ -1,6 +1,6 @@
 //! Scenarios in which a standby follows a cluster, is promoted, and takes over.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -198,16 +198,23 @@ pub(super) async fn returning_primary(seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A primary still stops if its metadata can no longer change, and its backups have been turned off.
+/// A primary still stops if its metadata can no longer change, its backups have been turned off, and another former
+/// destination hangs.
 pub(super) async fn running_primary(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 3).await?;
     let site = primary.standby(1).await?;
     site.promote(&site.nodes[0], false).await?;
+    let (world, destination) = (&primary.cluster.world, format!("{}/hung", backups::URI));
+    let moved = ScheduleBackupRequest { destination, continuous: true, ..Default::default() };
+    admin(world, &primary.cluster.other(&[])?).schedule_backup(moved).await?;
     let off = ScheduleBackupRequest { off: true, ..Default::default() };
-    for node in primary.cluster.world.nodes() {
-        admin(&primary.cluster.world, &node).schedule_backup(off.clone()).await?;
+    for node in world.nodes() {
+        admin(world, &node).schedule_backup(off.clone()).await?;
     }
-    primary.cluster.world.nodes().iter().try_for_each(|node| freeze_metadata(node))?;
+    world.blobs.set_faults(|call| call.name.contains("hung/").then_some(Fault::Delay(Duration::from_secs(3_600))));
+    // The record arrives while every node waits for that store.
+    sleep(Duration::from_secs(6)).await;
+    world.nodes().iter().try_for_each(|node| freeze_metadata(node))?;
     ensure!(primary.runs_within(10).await, "violated: takeover: a promotion alone stopped the primary");
     ensure!(site.take_over(true).await?.is_takeover_recorded, "the takeover is not recorded");
     ensure!(!primary.runs_within(10).await, "violated: takeover: both clusters run");
@@ -228,33 +235,45 @@ pub(super) async fn concurrent_takeovers(seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A standby is resumed after another, and the store is too slow for a complete search.
+/// Two standbys follow a store that is too slow for a complete search for records, and are resumed one after the other.
 pub(super) async fn slow_store(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 1).await?;
-    let (world, sites) = (&primary.cluster.world, [primary.standby(1).await?, primary.standby(1).await?]);
-    backups::destroy_cluster(world).await;
-    try_join_all(sites.iter().map(|site| site.promote(&site.nodes[0], false))).await?;
-    let recorded = async {
-        until("the record", async || primary.repository.takeovers().await.is_ok_and(|all| !all.is_empty())).await?;
-        Ok(Instant::now())
-    };
-    let (_, recorded) = tokio::try_join!(sites[0].take_over(false), recorded)?;
-    ensure!(
-        recorded.elapsed() > Duration::from_secs(5),
-        "violated: takeover: an idle primary had no time to find the record"
-    );
-
+    let world = &primary.cluster.world;
     let delay_listings = |seconds| {
         let delay = Fault::Delay(Duration::from_secs(seconds));
         world.blobs.set_faults(move |call| {
             (call.operation == Operation::List && call.name.contains("takeovers")).then_some(delay)
         });
     };
+    delay_listings(3_600);
+    let sites = [primary.standby(1).await?, primary.standby(1).await?];
+    backups::destroy_cluster(world).await;
+    try_join_all(sites.iter().map(|site| site.promote(&site.nodes[0], false))).await?;
+
+    // The listings work only until the record is stored.
+    let recorded = Arc::new(OnceLock::new());
+    let stored = Arc::clone(&recorded);
+    world.blobs.set_faults(move |call| {
+        let operation = call.name.contains("takeovers").then_some(call.operation)?;
+        if operation == Operation::Put {
+            stored.get_or_init(Instant::now);
+        }
+        (operation == Operation::List && stored.get().is_some()).then_some(Fault::Deny)
+    });
+    check_warning(&sites[0].take_over(false).await?.notes)?;
+    ensure!(
+        recorded.get().context("no record was stored")?.elapsed() > Duration::from_secs(5),
+        "violated: takeover: an idle primary had no time to find the record"
+    );
+
     delay_listings(8);
     let outcome = sites[1].take_over(true).await;
     ensure!(outcome.as_ref().is_err_and(names_a_successor), "violated: takeover: {outcome:?}");
     delay_listings(3_600);
-    let notes = sites[1].take_over(true).await?.notes;
+    check_warning(&sites[1].take_over(true).await?.notes)
+}
+
+fn check_warning(notes: &[String]) -> anyhow::Result<()> {
     ensure!(notes.iter().any(|it| it.contains("another successor")), "violated: takeover: no warning in {notes:?}");
     Ok(())
 }
