@@ -84,6 +84,11 @@ impl Session<'_> {
             return Ok(Round::Done);
         }
         if !self.clocks.is_trusted() {
+            // A node that has just started has not compared its clock yet.
+            if !self.clocks.lacks_agreement() && self.clocks.excessive_skew().is_none() {
+                sleep(ROUND_INTERVAL_MIN).await;
+                return Ok(Round::Repeat);
+            }
             return Err("the clock of the coordinating node differs from the other members' clocks".to_string());
         }
         let reports = self.leader_reports(Consistency::Local).await?;
