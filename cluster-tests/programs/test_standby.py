@@ -242,6 +242,36 @@ def test_a_standby_follows_one_cluster_and_a_primary_has_one_successor(sites):
     primary.write("taken back")
 
 
+def test_a_corrupt_or_unlistable_record_is_reported_and_stops_no_follower(sites):
+    primary = sites.primary()
+    standby, records = sites.standby(standby_cluster_id=primary.id), sites.bucket / primary.id / "takeovers"
+    record = records / "20270101-000000.000-000000_stranger.takeover"
+    records.mkdir()
+    record.write_text("junk")
+    standby.await_problem(f"{record.name} is corrupt")
+    standby.await_gauge("standby_promotable", 1)
+    assert "empty data directories" not in standby.cli("standby", "status", succeeds=False)
+    sites.standby().await_problem(f"--standby-cluster-id with one of {primary.id}")
+
+    standby.kill_all()
+    primary.write("second")
+    shutil.rmtree(records)
+    records.symlink_to(records)
+    standby.await_problem("cannot check whether the primary has been replaced")
+    standby.await_gauge("standby_failing", 1)
+    standby.promote()
+    assert standby.ids() == ["first", "second"]
+
+
+def test_a_restarted_primary_does_not_blame_its_clock(sites):
+    primary = sites.primary()
+    for number in range(3):
+        primary.kill_all()
+        primary.start_all()
+        primary.write(str(number))
+    assert "the clock of" not in primary.log_file(1).read_text()
+
+
 def test_an_undo_stops_the_end_of_a_chain_of_successors(sites):
     chain = [sites.primary()]
     for _ in range(2):
@@ -251,6 +281,7 @@ def test_an_undo_stops_the_end_of_a_chain_of_successors(sites):
         standby.take_over(chain[-1])
         chain.append(standby)
     first, second, third = chain
+    sites.standby(standby_cluster_id=first.id).await_problem(f"cluster {third.id} has replaced the primary")
     assert third.id in first.cli("cluster", "resume", "--take-over", second.id, "--force", succeeds=False)
     [record] = sites.bucket.glob(f"{first.id}/takeovers/*")
     content = record.read_bytes()

@@ -9,6 +9,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, bail};
 use bristlecone_backup::agent::Lineage;
 use bristlecone_backup::{
     CLOCK_DIFFERENCE_MAX, Error, GroupPlan, PointRef, PointSelector, Repository, RestorePlan, Rows,
@@ -32,6 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY: RetryPolicy = RetryPolicy::exponential("standby", Duration::from_secs(1), Duration::from_secs(8));
 /// How often the source's takeover records are listed, for the status.
 const TAKEOVER_INTERVAL: Duration = Duration::from_secs(15);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 const LISTED_POINTS_MAX: usize = 1_000;
 /// A node that is behind takes this many points in one step: a minute of them.
 const STEP_POINTS_MAX: usize = 12;
@@ -45,8 +47,6 @@ struct Follower<'a> {
     /// The rounds since the last step in which the store worked, but no later point could be reached.
     stuck_rounds: u32,
     takeovers_listed: Option<Instant>,
-    /// Whether that listing failed.
-    is_search_failing: bool,
 }
 
 /// The outcome of a round that did not fail.
@@ -59,8 +59,7 @@ enum Round {
 
 /// Follows the backup, and returns the error with which the node must stop or restart.
 pub(super) async fn run(standby: &Standby) -> anyhow::Error {
-    let loads = Loads::new(standby);
-    let mut follower = Follower { standby, loads, stuck_rounds: 0, takeovers_listed: None, is_search_failing: false };
+    let mut follower = Follower { standby, loads: Loads::new(standby), stuck_rounds: 0, takeovers_listed: None };
     let mut failures = 0_u32;
     loop {
         let (began, outcome) = (Instant::now(), follower.round().await);
@@ -110,7 +109,7 @@ impl Follower<'_> {
         let root = standby.env.blobs.open(&standby.source.uri).map_err(Error::from)?;
         let repository = self.open_source(&root).await?;
         if self.takeovers_listed.is_none_or(|listed| listed.elapsed() >= TAKEOVER_INTERVAL) {
-            self.report_successor(&root, repository.cluster_id()).await;
+            self.report_successor(&root, &repository).await;
             self.takeovers_listed = Some(Instant::now());
         }
         let Some(current) = standby.read(|state| state.report.point.clone()) else {
@@ -192,6 +191,13 @@ impl Follower<'_> {
         current.retain(|id| lineage.replaced_by(id).is_none());
         current.sort();
         current.dedup();
+        if let Some(successor) = current.iter().find(|id| !stored.contains(id)) {
+            return Err(Error::NoMatch(format!(
+                "a takeover record names cluster {successor}, which has no backups in {uri}. Wait for its first, or \
+                 pass --standby-cluster-id with one of {}",
+                stored.join(", ")
+            )));
+        }
         match current.as_slice() {
             [only] => Ok(only.clone()),
             _ if stored.is_empty() => Err(Error::NoMatch(format!(
@@ -205,16 +211,34 @@ impl Follower<'_> {
     }
 
     /// Only the status needs this, so a failure must not keep the node from following. A resume searches for itself.
-    async fn report_successor(&mut self, root: &Store, id: &str) {
-        let lineage = self.lineage(root, &[id.to_owned()]).await;
-        let (successor, failure) = (lineage.replaced_by(id), lineage.failures.values().next());
-        if let Some(reason) = failure.filter(|_| !self.is_search_failing) {
-            tracing::warn!(reason, "cannot check whether the primary has been replaced; will retry");
+    async fn report_successor(&self, root: &Store, source: &Repository) {
+        let outcome = self.find_successor(root, source).await;
+        self.standby.update(|state| match outcome {
+            Ok(id) => {
+                state.report.successor_id = id.unwrap_or_default();
+                state.report.takeover_problem.clear();
+            }
+            Err(error) => state.report.takeover_problem = error.to_string(),
+        });
+    }
+
+    /// Returns the id of the cluster that runs the source's workflows, if the source has been replaced.
+    async fn find_successor(&self, root: &Store, source: &Repository) -> anyhow::Result<Option<String>> {
+        let lineage = self.lineage(root, &[source.cluster_id().to_owned()]).await;
+        if let Some(reason) = lineage.failures.values().next() {
+            bail!("{reason}");
         }
-        self.is_search_failing = failure.is_some();
-        if successor.is_some() || failure.is_none() {
-            self.standby.update(|state| state.report.successor_id = successor.unwrap_or_default().into());
+        let Some(direct) = lineage.replaced_by(source.cluster_id()) else { return Ok(None) };
+        // The operator will discard this standby, so the name of a record is not evidence enough.
+        let mut is_valid = false;
+        let reading = source.find_takeovers(&[], |record| is_valid |= record.successor_id == direct);
+        let outcome = timeout(RECORD_TIMEOUT, reading).await.context("the store did not respond in time")?;
+        if !is_valid {
+            outcome?;
+            bail!("the record of cluster {direct} has been deleted meanwhile");
         }
+        let running = lineage.current().into_iter().find(|id| *id != source.cluster_id());
+        Ok(Some(running.unwrap_or(direct).to_owned()))
     }
 
     async fn lineage(&self, root: &Store, ids: &[String]) -> Lineage {

@@ -207,13 +207,13 @@ pub(super) async fn running_primary(seed: u64) -> anyhow::Result<()> {
     let (world, destination) = (&primary.cluster.world, format!("{}/hung", backups::URI));
     let moved = ScheduleBackupRequest { destination, continuous: true, ..Default::default() };
     admin(world, &primary.cluster.other(&[])?).schedule_backup(moved).await?;
+    world.blobs.set_faults(|call| call.name.contains("hung/").then_some(Fault::Delay(Duration::from_secs(3_600))));
     let off = ScheduleBackupRequest { off: true, ..Default::default() };
     for node in world.nodes() {
         admin(world, &node).schedule_backup(off.clone()).await?;
     }
-    world.blobs.set_faults(|call| call.name.contains("hung/").then_some(Fault::Delay(Duration::from_secs(3_600))));
-    // The record arrives while every node waits for that store.
-    sleep(Duration::from_secs(6)).await;
+    // The record arrives just after the first checks have begun, and long before that of the hung store times out.
+    sleep(Duration::from_millis(500)).await;
     world.nodes().iter().try_for_each(|node| freeze_metadata(node))?;
     ensure!(primary.runs_within(10).await, "violated: takeover: a promotion alone stopped the primary");
     ensure!(site.take_over(true).await?.is_takeover_recorded, "the takeover is not recorded");
