@@ -1,6 +1,6 @@
 //! Downloads groups from a backup into a temporary store.
 
-use std::fs::{self, DirBuilder};
+use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use bristlecone_node::SystemEntropy;
 use bristlecone_node::restore::Loader;
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::StateStore;
+use bristlecone_storage::vfs::{RealVfs, Vfs};
 
 use super::open_store;
 use crate::output;
@@ -52,8 +53,8 @@ impl Download {
 
 impl Drop for TemporaryDir {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0) {
-            output::warn(format_args!("cannot delete {}: {error}", self.0.display()));
+        if let Err(error) = RealVfs.remove_dir_all(&self.0) {
+            output::warn(error);
         }
     }
 }

@@ -67,8 +67,9 @@ impl Repairer<'_> {
         match built {
             Ok(()) => self.commit().err().unwrap_or_else(|| Restart { reason: record.reason.clone() }.into()),
             Err(error) => {
-                // Free the space. If this fails, the next repair does it.
-                drop(self.discard_replacement());
+                if let Err(error) = self.discard_replacement() {
+                    tracing::warn!(%error, "cannot delete the unfinished replacement store");
+                }
                 FatalError { message: format!("{}; {error:#}", record.reason), ..crate::flatten(&error) }.into()
             }
         }

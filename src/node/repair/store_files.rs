@@ -44,7 +44,7 @@ pub trait StoreFiles: Debug + Send + Sync + 'static {
     /// It is corrupt or inaccessible.
     fn open_replacement(&self) -> state::Result<Arc<dyn StateStore>>;
 
-    /// Deletes the replacement, if there is one.
+    /// Deletes the replacement, if there is one. It may still be open, but must not be used afterwards.
     ///
     /// # Errors
     /// An I/O error.

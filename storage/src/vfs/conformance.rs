@@ -38,6 +38,25 @@ fn model_conforms() {
     conforms(&ModelVfs::volatile(), Path::new("/data"));
 }
 
+#[test]
+fn removing_a_directory_also_removes_files_that_appear_meanwhile() {
+    const FILES: usize = 2_000;
+    let root = tempfile::tempdir().unwrap();
+    let (dir, inner) = (root.path().join("dir"), root.path().join("dir/inner"));
+    RealVfs.create_dir_all(&inner).unwrap();
+    for number in 0..FILES {
+        RealVfs.open(&inner.join(number.to_string()), Open::CreateNew).unwrap();
+    }
+    std::thread::scope(|scope| {
+        let removal = scope.spawn(|| RealVfs.remove_dir_all(&dir));
+        // Once the removal has reached the inner directory, it has listed the outer one.
+        while !removal.is_finished() && RealVfs.list(&inner).is_ok_and(|names| names.len() == FILES) {}
+        drop(RealVfs.open(&dir.join("late"), Open::CreateNew));
+        removal.join().unwrap().unwrap();
+    });
+    assert!(!dir.exists());
+}
+
 fn contents(file: &dyn VfsFile) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(file.len().unwrap()).unwrap()];
     read_exact_at(file, &mut bytes, 0).unwrap();

@@ -60,8 +60,10 @@ pub trait Vfs: Debug + Send + Sync + 'static {
 
     /// Removes a directory recursively, if it exists. Durable after [`Vfs::sync_dir`] on its parent.
     ///
+    /// This includes the files that an open store or an abandoned blocking task creates meanwhile.
+    ///
     /// # Errors
-    /// Fails if an entry cannot be removed.
+    /// An entry cannot be removed, or new ones keep appearing.
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()>;
 
     /// Returns the sorted names of the files and subdirectories in `dir`.

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
-use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+use std::io::ErrorKind::{DirectoryNotEmpty, InvalidInput, PermissionDenied, ReadOnlyFilesystem};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -16,6 +16,8 @@ use super::{DirLock, FileType, Open, Space, Vfs, VfsFile, failed};
 const LOCK_FILE: &str = "LOCK";
 /// The smallest common page size.
 const PAGE: usize = 4096;
+/// Bounds the removal of a directory in which files keep appearing.
+const REMOVAL_PASSES_MAX: usize = 100;
 
 /// The operating system's file system. Paths are passed through unchanged.
 #[derive(Debug, Default, Clone, Copy)]
@@ -50,10 +52,14 @@ impl Vfs for RealVfs {
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        match fs::remove_dir_all(dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other.map_err(failed("remove", dir)),
+        for _ in 0..REMOVAL_PASSES_MAX {
+            match fs::remove_dir_all(dir) {
+                Err(error) if error.kind() == DirectoryNotEmpty => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+                other => return other.map_err(failed("remove", dir)),
+            }
         }
+        Err(failed("remove", dir)(DirectoryNotEmpty.into()))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
