@@ -83,13 +83,12 @@ impl Session<'_> {
         if !self.read(|catalog| catalog.has_chain() || catalog.is_active(state, self.now())) {
             return Ok(Round::Done);
         }
-        if !self.clocks.is_trusted() {
-            // A node that has just started has not compared its clock yet.
-            if !self.clocks.lacks_agreement() && self.clocks.excessive_skew().is_none() {
-                sleep(ROUND_INTERVAL_MIN).await;
-                return Ok(Round::Repeat);
-            }
+        if self.clocks.is_disputed() {
             return Err("the clock of the coordinating node differs from the other members' clocks".to_string());
+        }
+        if !self.clocks.is_trusted() {
+            sleep(ROUND_INTERVAL_MIN).await;
+            return Ok(Round::Repeat);
         }
         let reports = self.leader_reports(Consistency::Local).await?;
         self.plan(state, &reports)?;

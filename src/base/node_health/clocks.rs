@@ -213,6 +213,13 @@ impl Clocks {
         (agreed || planted!(WallClock)) && self.excessive_skew().is_none()
     }
 
+    /// Returns whether this clock has been compared with the others and is not trusted. During a start, it may be
+    /// neither trusted nor disputed.
+    pub fn is_disputed(&self) -> bool {
+        let knows_members = self.members.load(Ordering::Relaxed) > 0;
+        (knows_members && !self.is_trusted() && self.lacks_agreement()) || self.excessive_skew().is_some()
+    }
+
     /// Returns whether the startup grace period has passed without a majority agreeing with this clock.
     pub fn lacks_agreement(&self) -> bool {
         self.started.elapsed() > STEP_CONFIRMATION_DELAY * 2
@@ -439,12 +446,21 @@ mod tests {
         // When two clocks disagree, neither is the outlier.
         clocks.record_reading(2, ClockReading { wall: 0, ..ClockReading::default() });
         assert_eq!(clocks.excessive_skew(), None);
-        assert!(!clocks.is_trusted() && !clocks.lacks_agreement());
+        assert!(!clocks.is_trusted() && !clocks.lacks_agreement() && !clocks.is_disputed());
         tokio::time::advance(Duration::from_secs(5)).await;
-        assert!(clocks.lacks_agreement());
+        assert!(clocks.lacks_agreement() && clocks.is_disputed());
         wall.set(6 * SECOND);
         clocks.record_reading(3, ClockReading { wall: 6 * SECOND, ..ClockReading::default() });
         assert!(clocks.is_trusted() && !clocks.lacks_agreement());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_start_does_not_put_the_clock_in_dispute() {
+        let clocks = Clocks::new(Arc::new(Fixed(0)));
+        tokio::time::advance(Duration::from_secs(60)).await;
+        assert!(!clocks.is_disputed() && !clocks.is_trusted());
+        clocks.set_members(1);
+        assert!(!clocks.is_disputed() && clocks.is_trusted());
     }
 
     #[tokio::test(start_paused = true)]
