@@ -27,9 +27,18 @@ CACHE_SETTINGS = {
     "system.namespaceCacheRefreshInterval": "500ms",
 }
 # Temporal loses a task until its timeout if it goes straight to a waiting poll, and recording its start takes over a
-# second, as it may on a busy machine. These send every task through the backlog, where the limit is ten seconds. They
-# need a single partition, because they also keep polls from being forwarded.
-NO_SYNC_MATCH = {"matching.useNewMatcher": False, "matching.backlogNegligibleAge": "-1s"}
+# second, as it may on a busy machine. These send every task through the backlog, where the limit is ten seconds. That
+# needs a single partition, because it also keeps polls from being forwarded.
+NO_SYNC_MATCH = {
+    "matching.useNewMatcher": False,
+    "matching.backlogNegligibleAge": "-1s",
+    "matching.numTaskqueueReadPartitions": 1,
+    "matching.numTaskqueueWritePartitions": 1,
+}
+HIGH_RATE_LIMITS = {
+    "frontend.namespaceRPS.namespaceReplicationInducingAPIs": 1000,
+    "frontend.namespaceRPS.visibility": 1000,
+}
 # Updates are off by default before 1.25.
 OLDER_SETTINGS = {
     "frontend.enableUpdateWorkflowExecution": True,
@@ -96,7 +105,7 @@ def temporal_server(settings, *, search_attributes=None, is_persistent=False, ac
     server, start = Temporal(), _newer_server if IS_NEWER else _development_server
     with (
         tempfile.TemporaryDirectory(prefix="temporal-") as directory,
-        start(server, Path(directory), settings, search_attributes or {}, is_persistent, accepts_imports),
+        start(server, Path(directory), _chosen(settings), search_attributes or {}, is_persistent, accepts_imports),
     ):
         yield server
 
@@ -112,7 +121,7 @@ def older_server(release, settings, *, database=None):
             store["sql"] |= {"databaseName": str(database), "connectAttributes": attributes}
     with tempfile.TemporaryDirectory(prefix="temporal-") as directory:
         command = [release.program, f"--root={directory}", "--config=.", "--env=temporal"]
-        with _configured_server(server, Path(directory), command, config, OLDER_SETTINGS | settings, {}):
+        with _configured_server(server, Path(directory), command, config, OLDER_SETTINGS | _chosen(settings), {}):
             yield server
 
 
@@ -131,6 +140,11 @@ def upgraded_server(database, settings):
         _copy_rows(database, directory / "temporal.db")
         with _development_server(server, directory, settings, {}, is_persistent=True, accepts_imports=False):
             yield server
+
+
+def _chosen(settings):
+    """Leaves out the settings that are None, so that the release's own defaults apply."""
+    return {key: value for key, value in settings.items() if value is not None}
 
 
 def _copy_rows(source, target):

@@ -4,15 +4,12 @@ import asyncio
 from contextlib import contextmanager, suppress
 
 from harness import Cluster, temporal
-from harness.temporal import CACHE_SETTINGS, NO_SYNC_MATCH
+from harness.temporal import CACHE_SETTINGS, HIGH_RATE_LIMITS, NO_SYNC_MATCH
 
 SETTINGS = {
     **CACHE_SETTINGS,
+    **HIGH_RATE_LIMITS,
     **NO_SYNC_MATCH,
-    "frontend.namespaceRPS.namespaceReplicationInducingAPIs": 1000,
-    "frontend.namespaceRPS.visibility": 1000,
-    "matching.numTaskqueueReadPartitions": 1,
-    "matching.numTaskqueueWritePartitions": 1,
     # Temporal deletes a closed run only after these checkpoints.
     "history.transferProcessorUpdateAckInterval": "1s",
     "history.visibilityProcessorUpdateAckInterval": "1s",
@@ -25,8 +22,8 @@ DEFAULT_SETTINGS = {
     "frontend.namespaceRPS.visibility": 10,
     "matching.numTaskqueueReadPartitions": 4,
     "matching.numTaskqueueWritePartitions": 4,
-    "matching.useNewMatcher": True,
-    "matching.backlogNegligibleAge": "5s",
+    "matching.useNewMatcher": None,
+    "matching.backlogNegligibleAge": None,
 }
 # The first minor release of Temporal that has each feature. Tests leave it out, or replace it, on earlier ones.
 FEATURES = {

@@ -4,15 +4,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from harness.temporal import CACHE_SETTINGS, NO_SYNC_MATCH, temporal_server
+from harness.temporal import CACHE_SETTINGS, HIGH_RATE_LIMITS, NO_SYNC_MATCH, temporal_server
 from server import FEATURES, Server
-
-TEMPORAL_SETTINGS = {
-    "frontend.namespaceRPS.namespaceReplicationInducingAPIs": 1000,
-    "frontend.namespaceRPS.visibility": 1000,
-    "matching.numTaskqueueReadPartitions": 1,
-    "matching.numTaskqueueWritePartitions": 1,
-}
 
 
 @pytest.fixture(scope="session")
@@ -23,7 +16,7 @@ def server():
 
 @pytest.fixture(scope="session")
 def temporal():
-    settings = CACHE_SETTINGS | NO_SYNC_MATCH | FEATURES | TEMPORAL_SETTINGS
+    settings = CACHE_SETTINGS | HIGH_RATE_LIMITS | NO_SYNC_MATCH | FEATURES
     with temporal_server(settings, is_persistent=True, accepts_imports=True) as temporal:
         yield temporal
 
