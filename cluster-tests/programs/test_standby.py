@@ -166,6 +166,22 @@ def test_a_corrupt_log_leaves_the_last_good_point_until_there_is_a_new_base(site
     assert late.ids() == ["first", "second", "third"]
 
 
+def test_a_standby_without_an_intact_base_leads_to_a_restore(sites):
+    primary, standby = sites.primary(), sites.standby()
+    intact = set(sites.bucket.rglob("*.chunk"))
+    primary.cli("backup", "run", "--full")
+    primary.kill_all()
+    for chunk in set(sites.bucket.rglob("*.chunk")) - intact:
+        chunk.write_bytes(chunk.read_bytes()[:-4] + b"rot!")
+    standby.await_problem("corrupt")
+    assert "backup verify --all" in standby.cli("standby", "promote", "--yes", succeeds=False)
+    restored, source = sites.enter_context(closing(Site())), f"--from={sites.bucket.as_uri()}"
+    point = restored.json("backup", "verify", "--all", source, variables={}, succeeds=False)["newest_restorable"]
+    restored.cli("backup", "restore", source, f"--point={point}", f"--data-dir={restored.data_dir(1)}", variables={})
+    restored.start_all()
+    assert restored.ids() == ["first"]
+
+
 @pytest.fixture
 def encrypted(sites, tmp_path):
     """A primary, its standby, and a function that restarts the primary with a new key."""

@@ -69,7 +69,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String> {
     let point = status.point.clone().context(
         "no node of the standby has loaded a restore point yet. If the newest is corrupt, find an intact one with \
-         `bristlecone backup list`, and pass it to `bristlecone backup restore --point`",
+         `bristlecone backup verify --all`, and pass it to `bristlecone backup restore --point`",
     )?;
     let (id, point) = (point.id, point.content.unwrap_or_default());
     let (time, age) = (point.time.unwrap_or_default(), age(status, point.time).unwrap_or(0));
