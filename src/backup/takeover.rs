@@ -44,10 +44,14 @@ impl Repository {
         let mut outcome = Ok(());
         for name in self.takeovers().await? {
             if known.iter().all(|known| known.id != name.id) {
-                outcome = outcome.and(self.get_message(&key(&name.id, &name.successor_id)).await.map(&mut found));
+                outcome = outcome.and(self.read_takeover(&name).await.map(&mut found));
             }
         }
         outcome
+    }
+
+    pub(crate) async fn read_takeover(&self, name: &TakeoverRef) -> Result<Takeover, Error> {
+        self.get_message(&key(&name.id, &name.successor_id)).await
     }
 
     /// Stores a record, with the key of the cluster's newest point. Idempotent.

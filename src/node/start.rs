@@ -305,6 +305,7 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
         error = failure(&mut fatal, &env) => return Err(error.into()),
         founded = bootstrap::finish_founding(&ports, meta, &reconciler.groups, &levels, &identity) => founded?,
     }
+    repair::remove_replacement(&env)?;
     standby::finish(&config, &env)?;
     let (listeners, collector) = ports.finish_startup();
     let http_address = listeners.as_ref().and_then(Listeners::http_address);

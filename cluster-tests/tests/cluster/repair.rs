@@ -158,9 +158,13 @@ async fn single_node_keeps_its_data_and_stops() {
     assert_gives_up(node, &manifest, "no other node to repair it from").await;
     assert_eq!(files(&node.data_dir().join("state")), before);
 
+    // A node that is killed while it gives up leaves its replacement store behind.
+    let leftover = node.data_dir().join("state/replacement");
+    fs::create_dir(&leftover).and_then(|()| fs::write(leftover.join("000010.sst"), "rows")).expect("writable");
     flip(&manifest, FLIPPED_BYTE);
     node.start().expect("spawn the server");
     assert_histories(&cluster, &histories).await;
+    assert!(!leftover.exists());
 }
 
 #[tier(ci)]

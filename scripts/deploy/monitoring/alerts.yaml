@@ -460,7 +460,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Standby node {{ $labels.instance }} cannot follow the backup."
+          summary: "Standby node {{ $labels.instance }} cannot follow, or its primary may have been replaced."
           runbook_url: docs/operate/runbook.md#bristleconestandbyfailing
 
       - alert: BristleconeStandbyNodeUnusable

@@ -1,8 +1,8 @@
 //! Finds the clusters that have taken over from this one or from the source of its restore, and from those in turn.
 //!
 //! # Contract
-//! Only the names of records are read, and those are not authenticated. So they can make a resume ask for another id,
-//! but they never stop a cluster. A successor whose own records cannot be listed counts as running.
+//! The search reads only the names of records, which are not authenticated. So they can make a resume ask for another
+//! id, but they never stop a cluster. A successor whose own records cannot be listed counts as running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -127,12 +127,30 @@ impl Lineage {
 
     /// Returns the id of the successor in the newest record that stops this cluster.
     pub fn replaced_by(&self, id: &str) -> Option<&str> {
+        self.record_against(id).map(|name| name.successor_id.as_str())
+    }
+
+    /// Returns the id of the cluster that runs the workflows of `source`, if a valid record stops `source`.
+    ///
+    /// # Errors
+    /// The search was incomplete, or the record is corrupt or cannot be read within 10 s.
+    pub async fn verified_successor(&self, source: &Repository) -> Result<Option<String>> {
+        if let Some(reason) = self.failures.values().next() {
+            return Err(unavailable(reason));
+        }
+        let Some(name) = self.record_against(source.cluster_id()) else { return Ok(None) };
+        let record = in_time(source.read_takeover(name)).await?;
+        let running = self.current().into_iter().find(|id| *id != source.cluster_id());
+        Ok(Some(running.map_or(record.successor_id, str::to_owned)))
+    }
+
+    fn record_against(&self, id: &str) -> Option<&TakeoverRef> {
         // A store that forbids deletions keeps the records that were undone. Their ids begin with their time.
         let own = self.written_by(id);
         let is_undone =
             |it: &TakeoverRef| own.iter().any(|own| own.replaced_id == it.successor_id && own.name.id > it.id);
         let in_force = self.records.iter().filter(|record| record.replaced_id == id && !is_undone(&record.name));
-        in_force.max_by_key(|record| &record.name.id).map(|record| record.name.successor_id.as_str())
+        in_force.map(|record| &record.name).max_by_key(|name| &name.id)
     }
 }
 

@@ -13,6 +13,7 @@
 //! | `repair` says discarding | a complete replacement, and some of the old files | the old files are deleted |
 //! | `repair` says moving | the replacement's files, in either directory | the remaining files are moved |
 //! | `repair` says none | the new store | a normal start, which replays the log from the new rows |
+//! | the repair is given up | the old store, and maybe a partial replacement | the replacement is deleted |
 //!
 //! Only a checksum failure, lost rows or a divergence start a repair. An I/O error or a full disk never does.
 //!
@@ -121,6 +122,11 @@ fn open_replacement(dir: &DataDir, files: &dyn StoreFiles, record: &Repair) -> a
     let replacement = files.open_replacement()?;
     dir.write_repair(&Repair { has_replacement: true, ..record.clone() })?;
     Ok(replacement)
+}
+
+/// Deletes the replacement that an abandoned repair or a standby has left, if there is one.
+pub(super) fn remove_replacement(env: &Env) -> anyhow::Result<()> {
+    Ok(env.repairable.as_ref().map_or(Ok(()), |repairable| repairable.files.remove_replacement())?)
 }
 
 /// Turns the error of a start into [`Restart`] if a repair would remedy it.

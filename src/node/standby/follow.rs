@@ -9,8 +9,6 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
-use bristlecone_backup::agent::Lineage;
 use bristlecone_backup::{
     CLOCK_DIFFERENCE_MAX, Error, GroupPlan, PointRef, PointSelector, Repository, RestorePlan, Rows,
 };
@@ -31,9 +29,6 @@ use crate::NodeConfig;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY: RetryPolicy = RetryPolicy::exponential("standby", Duration::from_secs(1), Duration::from_secs(8));
-/// How often the source's takeover records are listed, for the status.
-const TAKEOVER_INTERVAL: Duration = Duration::from_secs(15);
-const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 const LISTED_POINTS_MAX: usize = 1_000;
 /// A node that is behind takes this many points in one step: a minute of them.
 const STEP_POINTS_MAX: usize = 12;
@@ -46,7 +41,6 @@ struct Follower<'a> {
     loads: Loads<'a>,
     /// The rounds since the last step in which the store worked, but no later point could be reached.
     stuck_rounds: u32,
-    takeovers_listed: Option<Instant>,
 }
 
 /// The outcome of a round that did not fail.
@@ -59,7 +53,7 @@ enum Round {
 
 /// Follows the backup, and returns the error with which the node must stop or restart.
 pub(super) async fn run(standby: &Standby) -> anyhow::Error {
-    let mut follower = Follower { standby, loads: Loads::new(standby), stuck_rounds: 0, takeovers_listed: None };
+    let mut follower = Follower { standby, loads: Loads::new(standby), stuck_rounds: 0 };
     let mut failures = 0_u32;
     loop {
         let (began, outcome) = (Instant::now(), follower.round().await);
@@ -108,10 +102,6 @@ impl Follower<'_> {
         }
         let root = standby.env.blobs.open(&standby.source.uri).map_err(Error::from)?;
         let repository = self.open_source(&root).await?;
-        if self.takeovers_listed.is_none_or(|listed| listed.elapsed() >= TAKEOVER_INTERVAL) {
-            self.report_successor(&root, &repository).await;
-            self.takeovers_listed = Some(Instant::now());
-        }
         let Some(current) = standby.read(|state| state.report.point.clone()) else {
             let limit = standby.read(|state| state.limit().map(name_of)).transpose()?;
             let newest = self.newest_until(&repository, limit.map_or(self.horizon(), |limit| limit.time)).await?;
@@ -151,7 +141,7 @@ impl Follower<'_> {
     async fn open_source(&self, root: &Store) -> anyhow::Result<Repository> {
         let followed = self.standby.read(|state| state.stored.source_cluster_id.clone());
         if followed.is_empty() {
-            let repository = self.repository(root, &self.choose_source(root).await?);
+            let repository = self.standby.repository(root, &self.choose_source(root).await?);
             // A mistaken flag can still be corrected until a point has been read.
             let point = repository.read_point(&self.newest_until(&repository, self.horizon()).await?).await?;
             if point.cluster.is_some_and(|cluster| cluster.is_clone) {
@@ -165,7 +155,7 @@ impl Follower<'_> {
             return Ok(repository);
         }
         match self.standby.source.cluster_id.as_ref().filter(|wanted| **wanted != followed) {
-            None => Ok(self.repository(root, &followed)),
+            None => Ok(self.standby.repository(root, &followed)),
             Some(wanted) => Err(Error::NoMatch(format!(
                 "this data directory follows cluster {followed}, and not {wanted}; correct --standby-cluster-id, or \
                  start with an empty directory"
@@ -179,7 +169,7 @@ impl Follower<'_> {
             return Ok(id.clone());
         }
         let stored = Repository::clusters(root).await?;
-        let (lineage, uri) = (self.lineage(root, &stored).await, root.uri());
+        let (lineage, uri) = (self.standby.lineage(root, &stored).await, root.uri());
         if let Some(reason) = lineage.failures.values().next() {
             return Err(Error::NoMatch(format!(
                 "cannot tell which cluster in {uri} is the primary: {reason}. If this lasts, pass --standby-cluster-id"
@@ -208,47 +198,6 @@ impl Follower<'_> {
                 if current.is_empty() { stored } else { current }.join(", ")
             ))),
         }
-    }
-
-    /// Only the status needs this, so a failure must not keep the node from following. A resume searches for itself.
-    async fn report_successor(&self, root: &Store, source: &Repository) {
-        let outcome = self.find_successor(root, source).await;
-        self.standby.update(|state| match outcome {
-            Ok(id) => {
-                state.report.successor_id = id.unwrap_or_default();
-                state.report.takeover_problem.clear();
-            }
-            Err(error) => state.report.takeover_problem = error.to_string(),
-        });
-    }
-
-    /// Returns the id of the cluster that runs the source's workflows, if the source has been replaced.
-    async fn find_successor(&self, root: &Store, source: &Repository) -> anyhow::Result<Option<String>> {
-        let lineage = self.lineage(root, &[source.cluster_id().to_owned()]).await;
-        if let Some(reason) = lineage.failures.values().next() {
-            bail!("{reason}");
-        }
-        let Some(direct) = lineage.replaced_by(source.cluster_id()) else { return Ok(None) };
-        // The operator will discard this standby, so the name of a record is not evidence enough.
-        let mut is_valid = false;
-        let reading = source.find_takeovers(&[], |record| is_valid |= record.successor_id == direct);
-        let outcome = timeout(RECORD_TIMEOUT, reading).await.context("the store did not respond in time")?;
-        if !is_valid {
-            outcome?;
-            bail!("the record of cluster {direct} has been deleted meanwhile");
-        }
-        let running = lineage.current().into_iter().find(|id| *id != source.cluster_id());
-        Ok(Some(running.unwrap_or(direct).to_owned()))
-    }
-
-    async fn lineage(&self, root: &Store, ids: &[String]) -> Lineage {
-        let (uri, ids) = (root.uri().to_string(), ids.iter().cloned().collect());
-        Lineage::search([&uri].into(), ids, &|id, _| Ok(self.repository(root, id))).await
-    }
-
-    fn repository(&self, root: &Store, cluster_id: &str) -> Repository {
-        let Standby { config, env, .. } = self.standby;
-        Repository::new(root, cluster_id, config.backup_keys.clone(), env.tasks.clone(), Arc::clone(&env.entropy))
     }
 
     fn horizon(&self) -> i64 {

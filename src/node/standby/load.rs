@@ -17,8 +17,9 @@ use bristlecone_storage::state::{Direction, KeyRange, Limit, StateStore};
 use super::follow::{check_level, named};
 use super::journal::{read_progress, write_progress};
 use super::{Standby, name_of};
+use crate::Restart;
+use crate::repair::remove_replacement;
 use crate::restore::{Loader, first_start};
-use crate::{Env, Restart};
 
 /// The loads of one process.
 pub(super) struct Loads<'a> {
@@ -138,10 +139,6 @@ pub(super) fn may_bypass(own: &Point, newest: &Point) -> bool {
     let is_known = newest.base_id < own.base_id || newest.writers.last().is_some_and(|it| own.writers.contains(it));
     let is_outdated = entries(newest) < entries(own) && is_known;
     (&newest.base_id, &newest.writers) != (&own.base_id, &own.writers) && !is_outdated
-}
-
-pub(super) fn remove_replacement(env: &Env) -> anyhow::Result<()> {
-    Ok(env.repairable.as_ref().map_or(Ok(()), |repairable| repairable.files.remove_replacement())?)
 }
 
 /// Returns whether a load of `begun` that failed with `error` should start over with `newest`.

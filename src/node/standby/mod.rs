@@ -9,6 +9,7 @@
 //! | `calls.rs` | Serves the calls of that agreement |
 //! | `site.rs` | Calls the other nodes, and draws conclusions from their replies |
 //! | `status.rs` | Reports the node's state |
+//! | `successor.rs` | Finds out whether another cluster has replaced the source |
 //!
 //! # Contract
 //! A standby is a phase of a node's start. It has no identity and no Raft groups, and every node has all rows, exactly
@@ -22,6 +23,7 @@ mod load;
 mod promotion;
 mod site;
 mod status;
+mod successor;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,10 +31,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_api::grpc::unjoined::StandbyService;
-use bristlecone_backup::PointRef;
+use bristlecone_backup::agent::Lineage;
+use bristlecone_backup::{PointRef, Repository};
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::node_health::Health;
 use bristlecone_engine::routing::new_id;
+use bristlecone_objects::Store;
 use bristlecone_proto::backup::{NamedPoint, PromotedCluster, Promotion, StandbyMember, StandbyNode, StandbyState};
 use bristlecone_proto::record::Member;
 use bristlecone_transport::Peers;
@@ -132,7 +136,6 @@ pub(super) fn while_forming(config: &NodeConfig, env: &Env, me: &Member) -> anyh
 pub(super) fn finish(config: &NodeConfig, env: &Env) -> anyhow::Result<()> {
     let dir = env.data_dir(config)?;
     if dir.standby()?.is_some() {
-        load::remove_replacement(env)?;
         dir.remove_standby()?;
     }
     Ok(())
@@ -171,7 +174,7 @@ impl Standby {
         dynamic: &DynamicConfig,
     ) -> anyhow::Result<Startup> {
         if self.dir.standby()?.is_none() {
-            load::remove_replacement(&self.env)?;
+            repair::remove_replacement(&self.env)?;
             node.ports.report("asking the seeds whether the standby has been promoted");
             if self.find_cluster().await.is_some() {
                 return self.join(node, joins, self.dir.join_key()?).await;
@@ -186,6 +189,7 @@ impl Standby {
             startup = Box::pin(self.create_cluster(node, joins)) => return startup,
             error = Box::pin(follow::run(self)) => return Err(error),
             error = self.publish_status(node.ports) => return Err(error),
+            never = Box::pin(self.watch_successor()) => match never {},
             never = self.scrub(dynamic) => match never {},
             cluster = Box::pin(self.await_cluster()) => cluster,
         };
@@ -312,6 +316,16 @@ impl Standby {
         let progress = Arc::new(move || clock.wall().unsigned_abs());
         let report = |error| tracing::error!(%error, "the scrub of the standby's store failed");
         repair::scrub_periodically(&self.env.state, &self.env.tasks, dynamic, progress, report).await
+    }
+
+    async fn lineage(&self, root: &Store, ids: &[String]) -> Lineage {
+        let (uri, ids) = (root.uri().to_string(), ids.iter().cloned().collect());
+        Lineage::search([&uri].into(), ids, &|id, _| Ok(self.repository(root, id))).await
+    }
+
+    fn repository(&self, root: &Store, cluster_id: &str) -> Repository {
+        let Self { config, env, .. } = self;
+        Repository::new(root, cluster_id, config.backup_keys.clone(), env.tasks.clone(), Arc::clone(&env.entropy))
     }
 
     /// Returns whether the store is the replacement of a corrupt one.

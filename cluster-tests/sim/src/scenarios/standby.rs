@@ -247,6 +247,13 @@ pub(super) async fn slow_store(seed: u64) -> anyhow::Result<()> {
     };
     delay_listings(3_600);
     let sites = [primary.standby(1).await?, primary.standby(1).await?];
+    // This covers a whole listing and the pause after it.
+    let end = Instant::now() + Duration::from_secs(25);
+    while Instant::now() < end {
+        primary.move_money().await?;
+        let followed = timeout(Duration::from_secs(4), primary.await_followers(&sites[0].nodes)).await;
+        followed.context("violated: standby: a hung listing of records holds up the follower")??;
+    }
     backups::destroy_cluster(world).await;
     try_join_all(sites.iter().map(|site| site.promote(&site.nodes[0], false))).await?;
 

@@ -1,0 +1,43 @@
+//! Finds out whether another cluster has replaced the one that is followed.
+//!
+//! # Contract
+//! Only the status needs this, so it runs beside the follower and cannot delay it. A resume searches for itself.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use tokio::time::sleep;
+
+use super::{Standby, State};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
+impl Standby {
+    /// Keeps the report's `successor_id` and `takeover_problem` current while the node follows a cluster.
+    pub(super) async fn watch_successor(&self) -> Infallible {
+        let is_following = |it: &State| !it.stored.source_cluster_id.is_empty() && it.stored.committed.is_none();
+        loop {
+            drop(self.state.subscribe().wait_for(is_following).await);
+            let outcome = self.find_successor().await;
+            self.update(|State { report, .. }| match outcome {
+                Ok(id) => (report.successor_id, report.takeover_problem) = (id.unwrap_or_default(), String::new()),
+                Err(error) => {
+                    if report.takeover_problem.is_empty() {
+                        tracing::warn!(%error, "cannot check whether the primary has been replaced; will retry");
+                    }
+                    report.takeover_problem = error.to_string();
+                }
+            });
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn find_successor(&self) -> anyhow::Result<Option<String>> {
+        let root = self.env.blobs.open(&self.source.uri)?;
+        let id = self.read(|state| state.stored.source_cluster_id.clone());
+        let source = self.repository(&root, &id);
+        // The operator will discard this standby, so the name of a record is not evidence enough.
+        self.lineage(&root, &[id]).await.verified_successor(&source).await.map_err(|failure| anyhow!(failure.message))
+    }
+}
