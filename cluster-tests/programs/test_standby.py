@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 import threading
 import time
 import urllib.request
@@ -11,22 +12,27 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from harness import TIMEOUT, Cluster, eventually, unique
+from harness import PROGRAM, TIMEOUT, Cluster, eventually, inherited_variables, unique
 from harness.cluster import SETTINGS
 
-INTERVALS = "bristlecone.backupPointInterval=200ms", "component.callbacks.retryPolicy.maxInterval=2s"
+CALLBACK_INTERVAL = "component.callbacks.retryPolicy.maxInterval=2s"
 
 
 class Site(Cluster):
     PORT_NAMES = (*Cluster.PORT_NAMES, "metrics")
 
-    def __init__(self, size=1, is_secured=False, **flags):
+    def __init__(self, size=1, is_secured=False, point_interval="200ms", **flags):
         flags = {name.replace("_", "-"): value for name, value in flags.items()}
-        flags["set"] = ",".join([*SETTINGS, *INTERVALS])
+        flags["set"] = ",".join([*SETTINGS, CALLBACK_INTERVAL, f"bristlecone.backupPointInterval={point_interval}"])
         super().__init__(size=size, is_secured=is_secured, flags=flags)
 
     def json(self, *arguments, **options):
         return json.loads(self.cli(*arguments, "--output=json", **options))
+
+    def warnings(self, *arguments):
+        """Runs a command that must succeed, and returns its standard error."""
+        options = {"env": inherited_variables() | self.variables(), "timeout": TIMEOUT}
+        return subprocess.run([PROGRAM, *arguments], check=True, capture_output=True, text=True, **options).stderr
 
     def write(self, id, **fields):
         """Starts a workflow, and waits for a point that has it."""
@@ -94,6 +100,17 @@ class Sites(ExitStack):
 
     def standby(self, **flags):
         return self.enter_context(closing(Site(standby_of=self.bucket.as_uri(), **flags)))
+
+    def reject_writes(self):
+        """Makes writes to the bucket fail until the returned file is deleted. Permissions would not stop root."""
+        staging = self.bucket / "~staging"
+
+        def replace():
+            shutil.rmtree(staging)
+            staging.open("x").close()
+            return staging
+
+        return eventually(replace, "a moment without writes", retry_on=OSError)
 
 
 @pytest.fixture
@@ -279,6 +296,17 @@ def test_a_corrupt_or_unlistable_record_is_reported_and_stops_no_follower(sites)
     assert standby.ids() == ["first", "second"]
 
 
+def test_a_store_that_rejects_writes_is_reported_before_a_failover(sites):
+    primary, standby = sites.primary(), sites.standby()
+    primary.kill_all()
+    obstacle = sites.reject_writes()
+    standby.await_problem("cannot write to the backup store")
+    standby.await_gauge("standby_failing", 1)
+    standby.await_gauge("standby_promotable", 1)
+    obstacle.unlink()
+    standby.follow()
+
+
 def test_a_restarted_primary_does_not_blame_its_clock(sites):
     primary = sites.primary()
     for number in range(3):
@@ -434,6 +462,38 @@ def test_an_abandoned_switchover_is_not_finished_at_its_old_point(sites):
     assert "may be running" in standby.cli("cluster", "resume", "--take-over", primary.id, succeeds=False)
     primary.kill_all()
     assert "To lose the writes" in standby.cli("cluster", "resume", "--take-over", primary.id, succeeds=False)
+
+
+def test_a_switchover_that_is_called_off_is_known_before_the_next_write(sites):
+    primary, standby = sites.primary(point_interval="2s"), sites.standby()
+
+    def hold():
+        primary.cli("cluster", "hold", "--read-only")
+        eventually(lambda: standby.follow()["primary_read_only"], "the last point")
+
+    hold()
+    primary.cli("cluster", "resume", "--force")
+    primary.kill_all()
+    refusal = standby.cli("standby", "promote", "--yes", "--switchover", "--timeout=1s", succeeds=False)
+    assert "hold --read-only" in refusal
+
+    primary.start_all()
+    hold()
+    sites.reject_writes()
+    assert "would lose the new writes" in primary.warnings("cluster", "resume", "--force")
+
+
+def test_a_switchover_from_a_replaced_primary_is_refused(sites):
+    primary, standby, late = sites.primary(is_secured=True), sites.standby(), sites.standby()
+    key = primary.create_key("leaked", "read")
+    late.follow()
+    standby.follow()
+    primary.cli("cluster", "hold", "--read-only")
+    standby.promote("--switchover")
+    assert "Revoke it there too" in primary.warnings("auth", "key", "revoke", key)
+    standby.cli("cluster", "resume", "--take-over", primary.id)
+    refusal = late.cli("standby", "promote", "--yes", "--switchover", succeeds=False)
+    assert f"cluster {standby.id} has replaced the primary, so a switchover" in refusal
 
 
 def test_a_directory_of_a_standby_is_not_mistaken_for_an_empty_one(sites):

@@ -460,7 +460,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Standby node {{ $labels.instance }} cannot follow, or its primary may have been replaced."
+          summary: "Standby node {{ $labels.instance }} cannot use the backups, or its primary may be replaced."
           runbook_url: docs/operate/runbook.md#bristleconestandbyfailing
 
       - alert: BristleconeStandbyNodeUnusable

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::client::{Target, call_with_retries};
 use crate::cluster::{Output, table};
-use crate::output::{print_json, print_line};
+use crate::output::{self, print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RevokeArgs {
@@ -43,6 +43,7 @@ pub(super) async fn revoke(RevokeArgs { key, target }: RevokeArgs) -> anyhow::Re
     let request = RevokeApiKeyRequest { id: id.to_string() };
     let response = call_with_retries(&target, async |admin| admin.revoke_api_key(request.clone()).await).await?;
     let key = response.key.context("the response has no key")?;
+    response.notes.iter().for_each(output::warn);
     match target.output {
         Output::Json => print_json(&to_json(&key, None)),
         Output::Table => print_line(format_args!("key {} ({}) is revoked", key.id, key.name)),

@@ -124,7 +124,8 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
     ensure!(
         read_only.iter().all(|(_, cluster)| cluster.hold.and_then(|hold| hold.since) == restore.read_only_since),
         "cluster {source} accepted writes after point {}, from which this one was restored. Run `bristlecone backup \
-         run` there and restore that point, or pass --force to lose those writes",
+         run` there, and start over from that point with a restore or a new standby. Or pass --force to lose those \
+         writes",
         restore.point_id
     );
     Ok(())

@@ -46,10 +46,13 @@ pub(super) fn problems(status: &StandbyStatusResponse) -> Vec<String> {
             _ if node.point.is_none() => Some(format!("{name}: it has not loaded a restore point yet")),
             _ => (lag > LAG_SECONDS_MAX).then(|| format!("{name}: it is {} behind the backup", period(lag))),
         });
-        if node.problem.is_empty() && !node.takeover_problem.is_empty() {
-            let reason = &node.takeover_problem;
-            found.push(format!("{name}: cannot check whether the primary has been replaced: {reason}"));
-        }
+        let others = [
+            ("cannot check whether the primary has been replaced", &node.takeover_problem),
+            ("cannot write to the backup store, so a takeover could not stop the primary", &node.write_problem),
+        ];
+        // An outage of the store would otherwise be reported three times.
+        let others = others.into_iter().filter(|(_, reason)| node.problem.is_empty() && !reason.is_empty());
+        found.extend(others.map(|(problem, reason)| format!("{name}: {problem}: {reason}")));
     }
     let distinct = |value: fn(&StandbyNode) -> &str| {
         Vec::from_iter(status.nodes.iter().map(value).filter(|it| !it.is_empty()).collect::<BTreeSet<_>>())

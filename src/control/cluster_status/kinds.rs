@@ -110,7 +110,7 @@ kinds! {
         "Unfreeze placement when the maintenance is over. See docs/operate/scaling.md.";
     REPLACED: "replaced", Error, None,
         "Point all clients and workers at the successor. Read what you need from this cluster, and then delete it or \
-         make it a standby. See docs/operate/standby.md.";
+         make it a standby, with empty data directories. See docs/operate/standby.md.";
     HELD: "held", Warning, None,
         "Ask the person who held or restored the cluster. Resume it only if no other cluster runs its workflows. \
          See docs/operate/restore.md.";

@@ -46,6 +46,19 @@ pub fn takeover_targets(state: &State) -> impl Iterator<Item = &Target> {
     state.target.iter().chain(&state.former_targets)
 }
 
+/// Returns a warning if the cluster stops watching a former target once its backups go to `uri`, which is empty if they
+/// are turned off.
+pub fn dropped_target_warning(state: &State, uri: &str) -> Option<String> {
+    let is_full = takeover_targets(state).count() > FORMER_TARGETS_MAX;
+    let dropped =
+        state.former_targets.first().filter(|_| is_full && takeover_targets(state).all(|it| it.uri != uri))?;
+    Some(format!(
+        "a cluster remembers only {FORMER_TARGETS_MAX} former destinations, so a takeover record in {} no longer stops \
+         this one",
+        dropped.uri
+    ))
+}
+
 /// Returns the age in nanoseconds at which a base is replaced, or `None` if there is no schedule.
 pub fn full_interval(state: &State) -> Option<i64> {
     let schedule = state.schedule?;
@@ -322,5 +335,21 @@ mod tests {
         let watch = |uri: char| change::Kind::WatchTarget(Target { uri: uri.into(), ..Target::default() });
         let watched = Vec::from_iter("defghijc".chars().map(watch).map(watched_after));
         assert_eq!(watched[7], "cdefghij");
+    }
+
+    #[test]
+    fn a_warning_names_exactly_the_target_that_a_change_drops() {
+        let watched = |view: &MetaView| Vec::from_iter(takeover_targets(&view.backup).map(|it| it.uri.clone()));
+        let (mut view, mut dropped) = (MetaView::default(), String::new());
+        for uri in "a b c d e f g h i i b j  k l".split(' ') {
+            let change = if uri.is_empty() { change::Kind::SetSchedule(SetSchedule::default()) } else { run(uri, "") };
+            let (warning, after) = (dropped_target_warning(&view.backup, uri), apply(&view, change).expect("accepted"));
+            let lost = watched(&view).into_iter().find(|uri| !watched(&after).contains(uri));
+            assert_eq!(warning.is_some(), lost.is_some(), "{uri}");
+            assert!(warning.zip(lost.as_ref()).is_none_or(|(warning, lost)| warning.contains(&format!("in {lost} "))));
+            dropped.extend(lost);
+            view = after;
+        }
+        assert_eq!(dropped, "acd");
     }
 }

@@ -82,10 +82,10 @@ pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejecti
     Ok(())
 }
 
-/// Begins a hold, makes the current one read-only, or records that it is fenced.
+/// Begins a hold, makes the current one read-only, or replaces the one with the same `since` to change `is_fenced`.
 pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, wanted: Hold, now: UnixNanos) -> Cluster {
     change(view, rows, |cluster| {
-        if wanted.is_fenced {
+        if wanted.since.is_some() {
             cluster.hold = cluster.hold.map(|hold| if hold.since == wanted.since { wanted } else { hold });
         } else if cluster.hold.is_none_or(|hold| wanted.is_read_only && !hold.is_read_only) {
             cluster.hold = Some(Hold { since: Some(timestamp(now)), ..wanted });

@@ -10,12 +10,14 @@
 //! | `site.rs` | Calls the other nodes, and draws conclusions from their replies |
 //! | `status.rs` | Reports the node's state |
 //! | `successor.rs` | Finds out whether another cluster has replaced the source |
+//! | `access.rs` | Finds out whether the promoted cluster could write to the backup store |
 //!
 //! # Contract
 //! A standby is a phase of a node's start. It has no identity and no Raft groups, and every node has all rows, exactly
 //! as they were backed up. A first member finishes the restore in place, and goes on like any restored node. Any other
 //! node discards its rows once the cluster has had a quorum, and joins it.
 
+mod access;
 mod calls;
 mod follow;
 mod journal;
@@ -190,6 +192,7 @@ impl Standby {
             error = Box::pin(follow::run(self)) => return Err(error),
             error = self.publish_status(node.ports) => return Err(error),
             never = Box::pin(self.watch_successor()) => match never {},
+            never = Box::pin(self.watch_write_access()) => match never {},
             never = self.scrub(dynamic) => match never {},
             cluster = Box::pin(self.await_cluster()) => cluster,
         };

@@ -76,6 +76,9 @@ impl Standby {
             return Ok(decided.clone());
         }
         check_current(&site, request)?;
+        if request.is_switchover && site.decided().is_none() {
+            self.refuse_replaced_source(&site).await?;
+        }
         let highest = site.nodes.iter().filter_map(|node| Some(node.state.as_ref()?.ballot)).max().unwrap_or(0);
         // The random half keeps two coordinators from using the same ballot.
         let ballot = (((highest >> 32) + 1) << 32) | u64::from(self.env.entropy.next() as u32);
@@ -89,6 +92,19 @@ impl Standby {
         check_quorum(&accepted, Some(&promotion))?;
         self.ask_again(&accepted, Kind::Commit(promotion.clone())).await;
         Ok(promotion)
+    }
+
+    /// A replaced primary stays read-only, so its points promise every write although they lack its successor's.
+    async fn refuse_replaced_source(&self, site: &Site) -> Result<(), Halt> {
+        let source = site.point().and_then(|point| point.content.as_ref()).map(|point| point.cluster_id.clone());
+        // If the search fails, the status and the resume say so.
+        let Ok(Some(successor)) = Box::pin(self.find_successor(source.unwrap_or_default())).await else {
+            return Ok(());
+        };
+        Err(Halt::Refused(format!(
+            "cluster {successor} has replaced the primary, so a switchover would lose its work; to follow that one, \
+             start with empty data directories"
+        )))
     }
 
     async fn propose(

@@ -1,7 +1,7 @@
 //! Finds out whether another cluster has replaced the one that is followed.
 //!
 //! # Contract
-//! Only the status needs this, so it runs beside the follower and cannot delay it. A resume searches for itself.
+//! The search for the status runs beside the follower, and cannot delay it. A switchover and a resume search anew.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -19,7 +19,7 @@ impl Standby {
         let is_following = |it: &State| !it.stored.source_cluster_id.is_empty() && it.stored.committed.is_none();
         loop {
             drop(self.state.subscribe().wait_for(is_following).await);
-            let outcome = self.find_successor().await;
+            let outcome = self.find_successor(self.read(|state| state.stored.source_cluster_id.clone())).await;
             self.update(|State { report, .. }| match outcome {
                 Ok(id) => (report.successor_id, report.takeover_problem) = (id.unwrap_or_default(), String::new()),
                 Err(error) => {
@@ -33,9 +33,12 @@ impl Standby {
         }
     }
 
-    async fn find_successor(&self) -> anyhow::Result<Option<String>> {
+    /// Returns the id of the cluster that runs the workflows of cluster `id`, if that has been replaced.
+    ///
+    /// # Errors
+    /// The records cannot be listed or read.
+    pub(super) async fn find_successor(&self, id: String) -> anyhow::Result<Option<String>> {
         let root = self.env.blobs.open(&self.source.uri)?;
-        let id = self.read(|state| state.stored.source_cluster_id.clone());
         let source = self.repository(&root, &id);
         // The operator will discard this standby, so the name of a record is not evidence enough.
         self.lineage(&root, &[id]).await.verified_successor(&source).await.map_err(|failure| anyhow!(failure.message))

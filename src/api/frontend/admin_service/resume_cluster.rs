@@ -2,12 +2,13 @@
 //! runs that the operator may not expect. A restored cluster then continues the backup schedule of its source.
 
 mod expired;
+mod read_only;
 mod takeover;
 
 use std::time::Duration;
 
 use bristlecone_backup::agent::{Lineage, Purpose};
-use bristlecone_backup::{CLOCK_DIFFERENCE_MAX, PointRef, PointSelector, format_time};
+use bristlecone_backup::{CLOCK_DIFFERENCE_MAX, Error, PointRef, PointSelector, Repository, format_time};
 use bristlecone_engine::metadata::backup;
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::reply;
@@ -71,6 +72,7 @@ pub(crate) async fn resume_cluster(
         admin.meta.call(meta_call::Kind::AllowOutbound(Done {}), deadline).await?;
     }
     if view.is_held() {
+        notes.extend(read_only::announce_end(admin, &view, deadline).await?);
         admin.meta.call(meta_call::Kind::Resume(Done {}), deadline).await?;
     }
     for entry in view.moving_namespaces().filter(|entry| !entry.is_deleted()) {
@@ -144,12 +146,7 @@ async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<P
     let ctx = admin.backup.context();
     let source = admin.backup.repository_of(&restore.source_cluster_id, &restore.source_backup_uri);
     let source = source.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
-    let newest = || {
-        // A point that a wrong clock has dated in the future must not hide new ones.
-        let present = PointSelector::Time(ctx.clock.wall().saturating_add(CLOCK_DIFFERENCE_MAX));
-        let source = &source;
-        timeout(LIST_TIMEOUT, async move { source.find_point(&present).await })
-    };
+    let newest = || timeout(LIST_TIMEOUT, newest_point(admin, &source));
     let first = newest().await??;
     if restore.read_only_since.is_some()
         && let Ok(Ok(point)) = timeout(LIST_TIMEOUT, source.read_point(&first)).await
@@ -168,4 +165,10 @@ async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<P
         }
     }
     Ok(None)
+}
+
+async fn newest_point(admin: &Admin, repository: &Repository) -> std::result::Result<PointRef, Error> {
+    // A point that a wrong clock has dated in the future must not hide new ones.
+    let present = admin.backup.context().clock.wall().saturating_add(CLOCK_DIFFERENCE_MAX);
+    repository.find_point(&PointSelector::Time(present)).await
 }

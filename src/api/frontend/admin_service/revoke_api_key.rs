@@ -1,5 +1,6 @@
 //! `RevokeApiKey` permanently revokes an API key.
 
+use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{RevokeApiKeyRequest, RevokeApiKeyResponse};
 use bristlecone_proto::node::meta_call;
@@ -8,6 +9,9 @@ use tokio::time::Instant;
 use super::list_api_keys::describe;
 use super::{Admin, Result};
 use crate::auth::api_key;
+
+const NOT_ON_SUCCESSOR: &str = "this cluster is read-only or has been replaced, so the key may still be valid on the \
+                                cluster that takes over from it. Revoke it there too";
 
 pub(crate) async fn revoke_api_key(
     admin: &Admin,
@@ -19,5 +23,7 @@ pub(crate) async fn revoke_api_key(
         return Err(reply::invalid_argument("a key id is 16 hexadecimal digits; see: bristlecone auth key list"));
     }
     let revoked = admin.meta.call(meta_call::Kind::RevokeApiKey(request.id), deadline).await?.api_key;
-    Ok(RevokeApiKeyResponse { key: revoked.map(|key| describe(admin, &admin.meta.view(), &key)) })
+    let view = admin.meta.view();
+    let notes = Vec::from_iter((view.hold() >= Some(HoldKind::ReadOnly)).then(|| NOT_ON_SUCCESSOR.to_owned()));
+    Ok(RevokeApiKeyResponse { key: revoked.map(|key| describe(admin, &view, &key)), notes })
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bristlecone_backup::agent::Purpose;
 use bristlecone_backup::format_time;
-use bristlecone_engine::metadata::backup::{call, is_continuous};
+use bristlecone_engine::metadata::backup::{call, dropped_target_warning, is_continuous};
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::reply;
 use bristlecone_machine::retention::format_period;
@@ -80,6 +80,7 @@ async fn replace(
              store, pass its URI to `bristlecone backup schedule --forget`"
         )
     }));
+    notes.extend(dropped_target_warning(&before, schedule.target.as_ref().map_or("", |new| &new.uri)));
     Ok((change::Kind::SetSchedule(schedule), notes))
 }
 

@@ -61,7 +61,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("standby_promoting", "1 once this standby node has stopped following for a promotion.")
         .transient()
         .on_first_use(),
-    gauge("standby_failing", "1 while this standby node cannot follow, or its primary may have been replaced.")
+    gauge("standby_failing", "1 while this standby node has a problem that `standby status` explains.")
         .transient()
         .on_first_use(),
     gauge("standby_point_age_seconds", "The age of the point that this standby node has.").transient().on_first_use(),

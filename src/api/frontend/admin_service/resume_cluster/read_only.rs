@@ -1,0 +1,59 @@
+//! Tells standbys that a read-only hold ends, before the cluster accepts a write.
+//!
+//! # Contract
+//! A switchover takes a point with `read_only_since` for one with every write. So the newest stored point must lack it
+//! when writes begin again. A store that is down delays the resume, but does not prevent it.
+
+use std::time::Duration;
+
+use bristlecone_backup::{Error, Repository};
+use bristlecone_engine::metadata::backup::is_continuous;
+use bristlecone_engine::metadata::{META_GROUP, MetaView};
+use bristlecone_proto::backup::GroupPosition;
+use bristlecone_proto::node::meta_call;
+use bristlecone_proto::record::Hold;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Admin, Result, newest_point};
+
+/// Three point intervals, by default.
+const POINT_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Waits for a point that does not promise every write. Returns a note if none is stored in time.
+///
+/// # Errors
+/// The metadata cannot be changed.
+pub(super) async fn announce_end(admin: &Admin, view: &MetaView, deadline: Instant) -> Result<Option<String>> {
+    let has_points = view.backup.progress.as_ref().is_some_and(|progress| progress.point.is_some());
+    let hold = view.cluster.hold.filter(|hold| hold.is_read_only && is_continuous(&view.backup) && has_points);
+    let Some((hold, target)) = hold.zip(view.backup.target.as_ref()) else { return Ok(None) };
+    // A point from before the hold does not count, because one with the promise may still be on its way to the store.
+    let mut index = 0;
+    if hold.is_fenced {
+        index = admin.meta.call(meta_call::Kind::Hold(Hold { is_fenced: false, ..hold }), deadline).await?.index;
+    }
+    let wait = async {
+        let repository = admin.backup.repository(target).ok()?;
+        while !is_announced(admin, &repository, index).await.unwrap_or(false) {
+            sleep(POLL_INTERVAL).await;
+        }
+        Some(())
+    };
+    let limit = POINT_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+    let is_stored = matches!(timeout(limit, wait).await, Ok(Some(())));
+    Ok((!is_stored).then(|| {
+        format!(
+            "{} has no point yet that shows the end of the read-only hold. Until it has one, `standby promote \
+             --switchover` would lose the new writes; see `bristlecone backup status`",
+            target.uri
+        )
+    }))
+}
+
+/// Returns whether the newest point has the metadata up to `index`, and does not promise every write.
+async fn is_announced(admin: &Admin, repository: &Repository, index: u64) -> std::result::Result<bool, Error> {
+    let point = repository.read_point(&newest_point(admin, repository).await?).await?;
+    let has_index = |at: &GroupPosition| at.extent.is_some_and(|it| it.group_id == META_GROUP) && at.index >= index;
+    Ok(point.read_only_since.is_none() && point.groups.iter().any(has_index))
+}
